@@ -586,8 +586,8 @@ fn task(matches: &ArgMatches) -> Result<Task> {
     }
 }
 
-/// The memory freed by a start may go back to the host of a virtual machine two seconds later. That blocks the disk
-/// for 20 ms and more, and must not count for a server.
+/// The memory freed by a start may go back to the host of a virtual machine two seconds later. That blocks
+/// the disk for 20 ms and more, and must not count for a server.
 const WARM_UP: Duration = Duration::from_secs(3);
 
 fn measure(matches: &ArgMatches, systems: Vec<System>, check: bool) -> Result<Measure> {

@@ -1,7 +1,7 @@
 //! A minimal gRPC connection for the generated clients.
 //!
-//! The driver shares its cores with the server, so calls go directly to hyper's HTTP/2 connection, without load
-//! balancing, reconnects or a buffer task. A connection belongs to one thread.
+//! The driver shares its cores with the server, so calls go directly to hyper's HTTP/2 connection, without
+//! load balancing, reconnects or a buffer task. A connection belongs to one thread.
 
 use std::future::Future;
 use std::net::SocketAddr;

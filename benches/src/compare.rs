@@ -30,7 +30,8 @@ pub(crate) enum Source {
     Running(SocketAddr, Probe),
 }
 
-/// Servers with stores of the chosen size, by the system's name. They wait there for the next row, and do not run.
+/// Servers with stores of the chosen size, by the system's name. They wait there for the next row, and do not
+/// run.
 pub(crate) type Stores = BTreeMap<&'static str, Server>;
 
 /// Cairn's name.
@@ -184,8 +185,8 @@ impl Outcome {
 
 /// Runs a row `rounds` times on each server that supports it.
 ///
-/// The servers alternate, in an order that is reversed from round to round, so that other load on the machine affects
-/// them alike.
+/// The servers alternate, in an order that is reversed from round to round, so that other load on the machine
+/// affects them alike.
 pub(crate) fn run_row(
     row: &'static Row,
     systems: &[System],

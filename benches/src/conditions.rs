@@ -28,7 +28,8 @@ impl Conditions {
         }
         // Go makes its own system calls, so a preloaded library would not reach etcd.
         let inject = format!("--inject=fsync,fdatasync:delay_exit={}us", self.sync_time.as_micros());
-        // strace stops a new thread at every call until its first traced one. Threads begin with one of the last two.
+        // strace stops a new thread at every call until its first traced one. Threads begin with one of the
+        // last two.
         let trace = "--trace=fsync,fdatasync,set_robust_list,sigaltstack";
         // With `--daemonize`, the server keeps the process ID that the driver measures and signals.
         launch.through(

@@ -1,7 +1,8 @@
 //! Counts the instructions and allocations of a member per call, with callgrind.
 //!
-//! The speed of a shared machine varies twofold, which hides a change of 2%. These counts do not depend on it. They leave out the
-//! kernel and cache misses, and a long copy counts as one instruction per byte. So confirm a sum of gains with `saturate`.
+//! The speed of a shared machine varies twofold, which hides a change of 2%. These counts do not depend on
+//! it. They leave out the kernel and cache misses, and a long copy counts as one instruction per byte. So
+//! confirm a sum of gains with `saturate`.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -38,7 +39,8 @@ const MANY: u64 = 100;
 /// A member has flushed all changes to its database after this time.
 pub(crate) const FLUSHED: Duration = Duration::from_secs(7);
 
-/// Under valgrind every call is slow, and must not be logged for that. Scrubs would fall into one load by chance.
+/// Under valgrind every call is slow, and must not be logged for that. Scrubs would fall into one load by
+/// chance.
 const FLAGS: [&str; 4] = [
     "--log-level=error",
     "--warning-apply-duration=1h",
@@ -46,8 +48,8 @@ const FLAGS: [&str; 4] = [
     "--scrub-interval=0",
 ];
 
-/// This function traces each request that lasts over 100 ms, which under valgrind depends on the load of the machine. It is not
-/// counted, and so neither are the few metrics that it updates.
+/// This function traces each request that lasts over 100 ms, which under valgrind depends on the load of the
+/// machine. It is not counted, and so neither are the few metrics that it updates.
 const UNCOUNTED: [&str; 2] =
     ["--toggle-collect=*ServiceHost for server::member::Member>::observe", "--collect-atstart=yes"];
 
@@ -158,7 +160,8 @@ fn control(pid: u32, command: &str) -> Result<()> {
     Ok(())
 }
 
-/// The instructions and the allocations in a file of callgrind. It names a function once, and then only gives its number.
+/// The instructions and the allocations in a file of callgrind. It names a function once, and then only gives
+/// its number.
 fn totals(profile: &str) -> Result<(u64, u64)> {
     let mut names = HashMap::new();
     let mut called = "";

@@ -1,8 +1,8 @@
 //! The measured window. All threads prepare, start together, and are timed by another thread.
 //!
-//! Each driver thread has a single-threaded runtime and its own connections, to use little CPU. The calling thread
-//! runs no load: it opens the window when all threads are ready, sleeps, and reads the server's CPU time at both
-//! ends.
+//! Each driver thread has a single-threaded runtime and its own connections, to use little CPU. The calling
+//! thread runs no load: it opens the window when all threads are ready, sleeps, and reads the server's CPU
+//! time at both ends.
 
 use std::net::SocketAddr;
 use std::ops::Range;

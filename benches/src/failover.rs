@@ -1,9 +1,10 @@
 //! Measures how long writes are interrupted by a change of leader: after a kill, and after an orderly stop.
 //!
-//! Both servers have their default timers. The driver sends a put to every other member every few milliseconds,
-//! without waiting for earlier ones, and gives up on each after a short timeout. The result is the longest time
-//! without an acknowledged write since the signal, so that a gap after the old leader's last answer counts too. It is
-//! also measured without a change of leader, since a slow disk interrupts writes as well.
+//! Both servers have their default timers. The driver sends a put to every other member every few
+//! milliseconds, without waiting for earlier ones, and gives up on each after a short timeout. The result is
+//! the longest time without an acknowledged write since the signal, so that a gap after the old leader's last
+//! answer counts too. It is also measured without a change of leader, since a slow disk interrupts writes as
+//! well.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;

@@ -1,7 +1,8 @@
 //! Stops all servers when the driver gets a signal.
 //!
-//! A [`Server`](crate::process::Server) ends its processes and removes temporary data when dropped, but a signal drops
-//! nothing. So running servers are also listed here, for the thread that waits for SIGINT and SIGTERM.
+//! A [`Server`](crate::process::Server) ends its processes and removes temporary data when dropped, but a
+//! signal drops nothing. So running servers are also listed here, for the thread that waits for SIGINT and
+//! SIGTERM.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};

@@ -1,7 +1,8 @@
 //! Measures the memory of a version that `--keep-history` keeps.
 //!
-//! Two servers get the same writes, with a compaction after each round. Only one keeps history. The result is the difference in
-//! how fast their resident memory grows. Its level would not do: it also depends on caches, and on what the allocator has not returned.
+//! Two servers get the same writes, with a compaction after each round. Only one keeps history. The result is
+//! the difference in how fast their resident memory grows. Its level would not do: it also depends on caches,
+//! and on what the allocator has not returned.
 
 use anyhow::{Context as _, Result};
 use api::Method;

@@ -11,7 +11,8 @@ use tokio::task::JoinSet;
 
 use crate::client::{Connection, run_calls};
 
-/// Puts per transaction while filling, and bytes of their values: below etcd's limits of 128 operations and of 1.5 MiB.
+/// Puts per transaction while filling, and bytes of their values: below etcd's limits of 128 operations and
+/// of 1.5 MiB.
 const BATCH: usize = 100;
 const BATCH_BYTES: usize = 1_000_000;
 /// The number of concurrent transactions while filling.

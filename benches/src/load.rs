@@ -1,6 +1,6 @@
-//! Closed and open loops. In a closed loop each caller waits for its answer before the next call, so the server
-//! determines the rate. In an open loop calls have a fixed schedule, and latencies count from the scheduled time, so
-//! that a stall counts for every call that it delays.
+//! Closed and open loops. In a closed loop each caller waits for its answer before the next call, so the
+//! server determines the rate. In an open loop calls have a fixed schedule, and latencies count from the
+//! scheduled time, so that a stall counts for every call that it delays.
 
 use std::cell::RefCell;
 use std::rc::Rc;

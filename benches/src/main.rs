@@ -1,8 +1,8 @@
 //! Measures etcd-compatible servers, and compares Cairn with etcd.
 //!
-//! A statement such as "twice etcd's puts per CPU second" needs both servers measured in one run, on one machine, by
-//! one client. So `compare` starts etcd and Cairn in turn on empty directories, runs the same load on both, and
-//! prints medians, ratios, and whether each target of the project is met:
+//! A statement such as "twice etcd's puts per CPU second" needs both servers measured in one run, on one
+//! machine, by one client. So `compare` starts etcd and Cairn in turn on empty directories, runs the same
+//! load on both, and prints medians, ratios, and whether each target of the project is met:
 //!
 //! ```text
 //! export CAIRN_ETCD_BIN_DIR=/path/to/bin
@@ -12,27 +12,30 @@
 //!
 //! # Rows
 //!
-//! A row is a workload ([`rows`]). Each run starts a new server, fills it if necessary, warms up, and then opens
-//! a window ([`engine`]). Only the window is measured: responses, their latencies, and the server's CPU time, read from
-//! `/proc` at both ends. Peak memory is measured from the end of the filling, and disk usage when the window closes.
+//! A row is a workload ([`rows`]). Each run starts a new server, fills it if necessary, warms up, and then
+//! opens a window ([`engine`]). Only the window is measured: responses, their latencies, and the server's CPU
+//! time, read from `/proc` at both ends. Peak memory is measured from the end of the filling, and disk usage
+//! when the window closes.
 //!
-//! The most important figure is operations per server CPU second. The driver runs on the same machine, so operations
-//! per second depend on the driver too, while CPU time is measured for the server alone. Latencies are affected by
-//! everything else on the machine. The report shows the load average and the spread of the rounds.
+//! The most important figure is operations per server CPU second. The driver runs on the same machine, so
+//! operations per second depend on the driver too, while CPU time is measured for the server alone. Latencies
+//! are affected by everything else on the machine. The report shows the load average and the spread of the
+//! rounds.
 //!
 //! | load | pace | latency counts from |
 //! |---|---|---|
 //! | closed ([`load::closed_loop`]) | each client waits for its response | the request |
 //! | open ([`load::offer`]) | a fixed schedule, whatever the server does | the scheduled time |
 //!
-//! With `--members 3` each server is a cluster. Clients use all members, a single client uses the leader, and CPU
-//! time, memory and disk usage are sums. [`failover`] measures how long a change of leader interrupts writes.
+//! With `--members 3` each server is a cluster. Clients use all members, a single client uses the leader, and
+//! CPU time, memory and disk usage are sums. [`failover`] measures how long a change of leader interrupts
+//! writes.
 //!
 //! # Limits
 //!
-//! Only [`saturate`] and [`interfaces`] measure TLS, and only the latter authentication. Networks are only imitated ([`conditions`]). The disk cache is not flushed.
-//! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
-//! failed and not judged.
+//! Only [`saturate`] and [`interfaces`] measure TLS, and only the latter authentication. Networks are only
+//! imitated ([`conditions`]). The disk cache is not flushed. Both servers write to the same file system. A
+//! row with a failed request or a wrong number of keys is reported as failed and not judged.
 
 mod cli;
 mod client;
@@ -138,7 +141,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs all rows, and prints each when it is done. Returns false if `--check` found a missed target or a failed row.
+/// Runs all rows, and prints each when it is done. Returns false if `--check` found a missed target or a
+/// failed row.
 fn measure(task: &Measure) -> Result<bool> {
     interrupt::watch()?;
     let head = Head {

@@ -1,13 +1,14 @@
 //! Metrics and targets.
 //!
-//! A run of a row returns a [`Sample`]. Several rounds have a [`median`]. A [`Target`] compares Cairn's median with
-//! etcd's and gives a [`Verdict`].
+//! A run of a row returns a [`Sample`]. Several rounds have a [`median`]. A [`Target`] compares Cairn's
+//! median with etcd's and gives a [`Verdict`].
 
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 
-/// Makes [`Metric`] of a line for each: its name in JSON with the unit, its heading in the table, and the function that shows a value.
+/// Makes [`Metric`] of a line for each: its name in JSON with the unit, its heading in the table, and the
+/// function that shows a value.
 macro_rules! metrics {
     ($($(#[$about:meta])* $metric:ident: $name:literal, $heading:literal, $show:ident;)*) => {
         /// A metric. The order is that of the columns.
@@ -141,7 +142,8 @@ metrics! {
     BesideWrites: "cpu_beside_writes_over_quiet", "CPU beside writes / quiet", number;
     /// The CPU time of an operation with a hundred times the users, divided by that before.
     Hundredfold: "cpu_with_a_hundred_times_the_users", "CPU with a hundred times the users / before", number;
-    /// The highest median of a bystander's calls, divided by its limit: three times the usual median, or 10 ms.
+    /// The highest median of a bystander's calls, divided by its limit: three times the usual median, or 10
+    /// ms.
     Bystander: "bystander_median_over_limit", "bystander's slowest median / its limit", number;
     /// The rate of many readers, divided by that of one.
     Overlap: "rate_of_many_over_one", "rate of 32 readers / one", number;
@@ -155,8 +157,8 @@ metrics! {
     WalThread: "wal_thread_seconds_per_write", "thread `wal`, per write", micros;
     /// The writes per second at which the first of these would be saturated.
     Ceiling: "predicted_writes_per_second", "predicted limit, writes/s", thousands;
-    /// The share of the machine's CPU time that its host used for others. The kernel counts it for the running
-    /// process.
+    /// The share of the machine's CPU time that its host used for others. The kernel counts it for the
+    /// running process.
     Stolen: "cpu_share_stolen", "CPU taken by the host (should be near 0)", percent;
 }
 

@@ -1,7 +1,8 @@
 //! Servers that the driver starts and stops.
 //!
-//! A server is one member or a cluster. It has free ports on 127.0.0.1, temporary data directories, and etcd's defaults
-//! but for a quota that no row reaches. The driver only ends processes that it has started, by their handles.
+//! A server is one member or a cluster. It has free ports on 127.0.0.1, temporary data directories, and
+//! etcd's defaults but for a quota that no row reaches. The driver only ends processes that it has started,
+//! by their handles.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -86,7 +87,8 @@ impl Member {
         self.kill();
         let mut launch = self.settings.launch(&program.binary, &program.flags);
         if program.is_t4 {
-            // Without a bucket and without peers, t4 syncs its WAL before each response, and runs no consensus.
+            // Without a bucket and without peers, t4 syncs its WAL before each response, and runs no
+            // consensus.
             launch.arguments = vec![
                 "run".to_owned(),
                 format!("--data-dir={}", self.settings.directory.display()),
@@ -203,8 +205,8 @@ impl Server {
         self.start_again(First::Read).map(|_| before)
     }
 
-    /// Starts again with a TLS port for each member, and with these further flags, which name its certificates.
-    /// With `http_apart`, HTTP gets a port of its own.
+    /// Starts again with a TLS port for each member, and with these further flags, which name its
+    /// certificates. With `http_apart`, HTTP gets a port of its own.
     pub(crate) fn add_tls_ports(&mut self, flags: Vec<String>, http_apart: bool) -> Result<()> {
         for member in &mut self.members {
             member.settings.secure = Some(Port::reserve()?);
@@ -485,7 +487,8 @@ async fn ask(address: SocketAddr, first: First, patience: Duration) -> Result<u6
     tokio::time::timeout(patience, asking).await?
 }
 
-/// The first line that a binary prints for `argument`, such as `--version`, and the line with Cairn's own version.
+/// The first line that a binary prints for `argument`, such as `--version`, and the line with Cairn's own
+/// version.
 pub(crate) fn version(binary: &Path, argument: &str) -> Option<String> {
     let output = Command::new(binary).arg(argument).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -1,7 +1,7 @@
 //! CPU time, memory and disk usage of the server, from the kernel.
 //!
-//! A [`Probe`] may know processes, data directories, both or neither (for a remote endpoint). It returns `None` for
-//! unknown values, and sums for several members.
+//! A [`Probe`] may know processes, data directories, both or neither (for a remote endpoint). It returns
+//! `None` for unknown values, and sums for several members.
 
 use std::fs;
 use std::io::Write as _;
@@ -18,7 +18,8 @@ pub(crate) struct Probe {
     pub(crate) data_dirs: Vec<PathBuf>,
 }
 
-/// The CPU time of a process to the nanosecond, with its ended threads. An exited child has one until it is reaped.
+/// The CPU time of a process to the nanosecond, with its ended threads. An exited child has one until it is
+/// reaped.
 pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     Ok(nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?.now()?.into())
 }
@@ -51,8 +52,8 @@ impl Probe {
         self.pids.iter().map(|pid| Some(threads(pid)?.flatten().filter_map(nanos).sum::<u64>())).sum()
     }
 
-    /// Resets the peak of [`Probe::peak_rss`] to the current value. Without permission, the peak is that since the
-    /// start.
+    /// Resets the peak of [`Probe::peak_rss`] to the current value. Without permission, the peak is that
+    /// since the start.
     pub(crate) fn reset_peak(&self) {
         for pid in &self.pids {
             let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
@@ -84,8 +85,8 @@ impl Probe {
         self.sum("io", |io| counter(io, "write_bytes"))
     }
 
-    /// The bytes per second that the disk of the data directory takes from a single writer who syncs as a log does.
-    /// None if the directory is unknown, or the disk refuses.
+    /// The bytes per second that the disk of the data directory takes from a single writer who syncs as a log
+    /// does. None if the directory is unknown, or the disk refuses.
     pub(crate) fn disk_speed(&self) -> Option<f64> {
         let beside = self.data_dirs.first()?.parent()?;
         disk_speed(&mut tempfile::tempfile_in(beside).ok()?).ok()
@@ -138,8 +139,8 @@ impl Machine {
     }
 }
 
-/// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal. What follows is part of
-/// these.
+/// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal. What follows is
+/// part of these.
 fn machine(stat: &str) -> Option<Machine> {
     let fields = stat.strip_prefix("cpu ")?.lines().next()?.split_ascii_whitespace().take(8);
     let ticks: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
@@ -192,8 +193,8 @@ fn forget(path: &Path) -> std::io::Result<()> {
     Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
 
-/// Counts allocated blocks, not lengths: a preallocated segment counts, a hole does not. A file that is removed
-/// meanwhile counts as empty.
+/// Counts allocated blocks, not lengths: a preallocated segment counts, a hole does not. A file that is
+/// removed meanwhile counts as empty.
 fn allocated(path: &Path) -> u64 {
     let Ok(meta) = fs::symlink_metadata(path) else { return 0 };
     let own = meta.blocks() * 512;

@@ -1,11 +1,12 @@
-//! Measures the time from starting a throwaway server to its first acknowledged write, alone and with many at once.
+//! Measures the time from starting a throwaway server to its first acknowledged write, alone and with many at
+//! once.
 //!
 //! ```text
 //! cargo run --release -p benches --features measure --example startup -- CAIRN [ETCD]
 //! ```
 //!
-//! Cairn runs as `cairn dev`. etcd runs with `--unsafe-no-fsync` in two ways: with its default timeouts, as most tests start
-//! it, and with the short timeouts that make it elect itself sooner.
+//! Cairn runs as `cairn dev`. etcd runs with `--unsafe-no-fsync` in two ways: with its default timeouts, as
+//! most tests start it, and with the short timeouts that make it elect itself sooner.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -37,8 +38,8 @@ struct Sample {
     written: Duration,
 }
 
-/// A started server, which is stopped when this is dropped. It is no `testkit::Process`, whose start through `setpriv`
-/// would be measured too.
+/// A started server, which is stopped when this is dropped. It is no `testkit::Process`, whose start through
+/// `setpriv` would be measured too.
 struct Running(Child);
 
 impl Drop for Running {

@@ -1,7 +1,7 @@
 //! Measures a start on the data directory of the other server.
 //!
-//! A single etcd is filled and stopped. Then Cairn starts with its flags on its directory until it answers a read.
-//! Then its files are exported, and etcd starts again.
+//! A single etcd is filled and stopped. Then Cairn starts with its flags on its directory until it answers a
+//! read. Then its files are exported, and etcd starts again.
 
 use std::process::Command;
 use std::time::Instant;

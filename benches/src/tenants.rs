@@ -1,7 +1,8 @@
 //! Measures what tenants add to a put.
 //!
-//! All servers get the same puts, which go to [`TENANTS`] prefixes in turn. They run side by side and take turns in short rounds,
-//! so that a change in the speed of the machine affects all alike. Then new ones run under callgrind ([`crate::count`]).
+//! All servers get the same puts, which go to [`TENANTS`] prefixes in turn. They run side by side and take
+//! turns in short rounds, so that a change in the speed of the machine affects all alike. Then new ones run
+//! under callgrind ([`crate::count`]).
 
 use std::time::{Duration, Instant};
 
@@ -23,13 +24,15 @@ const VALUE: usize = 256;
 const TIMED_ROUNDS: usize = 50;
 const COUNTED_ROUNDS: usize = 3;
 
-/// A member checks all tenants at this interval. Under callgrind, that would be a large part of a put, so it is subtracted.
+/// A member checks all tenants at this interval. Under callgrind, that would be a large part of a put, so it
+/// is subtracted.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// With this quota, all tenants together fill a database of 8 GiB.
 const QUOTA: i64 = 8 << 20;
 
-/// The worst case. The puts to other tenants could always have filled this quota, so every put measures the size of its tenant.
+/// The worst case. The puts to other tenants could always have filled this quota, so every put measures the
+/// size of its tenant.
 const TIGHT_QUOTA: i64 = 10_000;
 
 /// The parameters of the measurement.

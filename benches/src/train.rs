@@ -1,7 +1,8 @@
 //! The load from which `scripts/package` takes the profile for profile-guided optimisation.
 //!
-//! The compiler optimises what never runs here for size, so the load is broad. Its sizes and its numbers of keys and clients are
-//! not those of any benchmark, so that a measured gain is not peculiar to the training. It measures nothing.
+//! The compiler optimises what never runs here for size, so the load is broad. Its sizes and its numbers of
+//! keys and clients are not those of any benchmark, so that a measured gain is not peculiar to the training.
+//! It measures nothing.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -58,7 +59,8 @@ const SPARSE: Shape = (3, 1);
 const FEW: Shape = (6, 2);
 const MANY: Shape = (24, 12);
 
-/// Runs the load on one member and on three with TLS between them, and then every command and interface. All members exit normally, since that writes their profiles.
+/// Runs the load on one member and on three with TLS between them, and then every command and interface. All
+/// members exit normally, since that writes their profiles.
 pub(crate) fn run(program: &Program) -> Result<()> {
     for members in [1, 3] {
         let began = Instant::now();
@@ -229,7 +231,8 @@ fn updates(clients: &Clients, (connections, depth): Shape, prefix: &str, lengths
     })
 }
 
-/// Watchers of single keys and of a prefix, while `writers` put and update. Those of the second round resume from an earlier revision.
+/// Watchers of single keys and of a prefix, while `writers` put and update. Those of the second round resume
+/// from an earlier revision.
 fn watches(addresses: &[SocketAddr], writers: &Clients) -> Result<()> {
     const STREAMS: u64 = 8;
     const WATCHED_KEYS: u64 = 400;

@@ -1,5 +1,5 @@
-//! Sets the commit for `--version`: `CAIRN_COMMIT` if set, as for packages and images built without a repository,
-//! else the output of git for this repository.
+//! Sets the commit for `--version`: `CAIRN_COMMIT` if set, as for packages and images built without a
+//! repository, else the output of git for this repository.
 
 use std::process::Command;
 

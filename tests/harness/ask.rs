@@ -43,7 +43,8 @@ pub async fn wait_for_same_data(endpoints: &[String]) -> Result<i64> {
     Ok(revision)
 }
 
-/// Waits until the metrics of the member at an endpoint report the problem of this name, or until they do not.
+/// Waits until the metrics of the member at an endpoint report the problem of this name, or until they do
+/// not.
 ///
 /// # Errors
 /// If that does not happen in time.

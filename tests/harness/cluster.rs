@@ -1,7 +1,8 @@
 //! A cluster of real processes on 127.0.0.1 that a test can kill, pause and cut off.
 //!
-//! Members are numbered from 0. Each has reserved ports, a data directory and a log of its own. `CAIRN_TEST_SYSTEM`
-//! (`cairn` or `etcd`) chooses the server: real etcd shows that a test expects the right things.
+//! Members are numbered from 0. Each has reserved ports, a data directory and a log of its own.
+//! `CAIRN_TEST_SYSTEM` (`cairn` or `etcd`) chooses the server: real etcd shows that a test expects the right
+//! things.
 
 mod membership;
 mod plan;
@@ -58,8 +59,8 @@ impl Member {
     }
 }
 
-/// The environment for a number of shards that follows from the test's name, the member and `SEED`. The member logs it as
-/// `max-cpu-set`. With more than two, connections keep moving between them.
+/// The environment for a number of shards that follows from the test's name, the member and `SEED`. The
+/// member logs it as `max-cpu-set`. With more than two, connections keep moving between them.
 fn draw_shards(index: usize) -> [(String, String); 2] {
     let mut hasher = DefaultHasher::new();
     (std::thread::current().name(), index, std::env::var("SEED").ok()).hash(&mut hasher);

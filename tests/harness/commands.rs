@@ -36,7 +36,8 @@ pub struct Outcome {
     pub late: bool,
 }
 
-/// Runs a command to its end, or until it has printed as many lines as expected. It may take so long for each line.
+/// Runs a command to its end, or until it has printed as many lines as expected. It may take so long for each
+/// line.
 ///
 /// # Errors
 /// If it cannot be started.

@@ -1,11 +1,13 @@
 //! Runs the binary for black-box tests.
 //!
-//! A [`Server`] is a process with its own data directory and ports. It is ready once it has logged the line that
-//! scripts wait for, and is killed when dropped.
+//! A [`Server`] is a process with its own data directory and ports. It is ready once it has logged the line
+//! that scripts wait for, and is killed when dropped.
 //!
-//! A [`Cluster`] has several members, with links that can be cut. A [`Proxy`] runs in front of a server or a cluster.
+//! A [`Cluster`] has several members, with links that can be cut. A [`Proxy`] runs in front of a server or a
+//! cluster.
 //!
-//! Real etcd is started in the same way, from the directory in `CAIRN_ETCD_BIN_DIR` (see `scripts/install/etcd`).
+//! Real etcd is started in the same way, from the directory in `CAIRN_ETCD_BIN_DIR` (see
+//! `scripts/install/etcd`).
 //!
 //! [`authority`] issues certificates, also for the tests of the crates that use TLS.
 
@@ -35,8 +37,8 @@ pub use proxy::Proxy;
 pub use testkit::{Link, Links, Port, Signal, TIMEOUT, etcd_binaries, etcd_directory};
 pub use wait::{wait_for, wait_for_within};
 
-/// The binary under test: `CAIRN_BIN`, or the one that cargo has built beside the running test. If there is none, it
-/// is built now.
+/// The binary under test: `CAIRN_BIN`, or the one that cargo has built beside the running test. If there is
+/// none, it is built now.
 pub fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| find_binary().expect("the cairn binary can be found or built"))
@@ -48,8 +50,8 @@ fn find_binary() -> Result<PathBuf> {
     }
     let test = std::env::current_exe()?;
     let profile = test.parent().and_then(Path::parent).context("a test lies in target/<profile>/deps")?;
-    // With the features of the whole workspace, so that a run of all tests has built nearly all of it. The test
-    // `binary` is there to have the binary built.
+    // With the features of the whole workspace, so that a run of all tests has built nearly all of it. The
+    // test `binary` is there to have the binary built.
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     build.args(["test", "--quiet", "--workspace", "--test", "binary", "--no-run"]);
     // These describe this test's package. Build scripts of other packages read them, and would run again.
@@ -67,15 +69,15 @@ fn find_binary() -> Result<PathBuf> {
     Ok(profile.join("cairn"))
 }
 
-/// [`etcd_directory`] for the members that clusters are made of. `CAIRN_CLUSTER_ETCD_BIN_DIR` may name another version, since a
-/// mixed cluster can do no more than its oldest member.
+/// [`etcd_directory`] for the members that clusters are made of. `CAIRN_CLUSTER_ETCD_BIN_DIR` may name
+/// another version, since a mixed cluster can do no more than its oldest member.
 pub fn cluster_etcd_directory() -> Option<PathBuf> {
     let named = std::env::var_os("CAIRN_CLUSTER_ETCD_BIN_DIR").filter(|directory| !directory.is_empty());
     named.map(PathBuf::from).or_else(etcd_directory)
 }
 
-/// The number of members that [`Server::start`] starts: `CAIRN_TEST_MEMBERS`, or one. Each test uses another one of
-/// them.
+/// The number of members that [`Server::start`] starts: `CAIRN_TEST_MEMBERS`, or one. Each test uses another
+/// one of them.
 fn members() -> usize {
     support::count("CAIRN_TEST_MEMBERS", 1).max(1)
 }
@@ -107,8 +109,8 @@ impl Server {
         Stopped::lone(&binaries.join("etcd"), directory, flags)?.start()
     }
 
-    /// Starts a server with exactly the arguments and the environment that `configure` returns for the URLs for
-    /// clients and peers.
+    /// Starts a server with exactly the arguments and the environment that `configure` returns for the URLs
+    /// for clients and peers.
     pub fn start_configured(
         directory: &Path,
         configure: impl FnOnce(&str, &str) -> (Vec<String>, Vec<(String, String)>),

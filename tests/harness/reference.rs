@@ -1,4 +1,5 @@
-//! Checks `tests/reference.md`: it has all rows of etcd's tables and all calls of Cairn's own, and the tests that it cites exist.
+//! Checks `tests/reference.md`: it has all rows of etcd's tables and all calls of Cairn's own, and the tests
+//! that it cites exist.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Helpers of several suites: a plain HTTP client, the code and text of a gRPC error, retries, seeded random numbers,
-//! counts from the environment, and work on several threads.
+//! Helpers of several suites: a plain HTTP client, the code and text of a gRPC error, retries, seeded random
+//! numbers, counts from the environment, and work on several threads.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -102,8 +102,8 @@ pub fn refusal<T: std::fmt::Debug>(result: Result<T, etcd_client::Error>) -> (i3
     }
 }
 
-/// Repeats a request until it succeeds, in a cluster where an election can make it fail. A failed write may still have
-/// taken effect.
+/// Repeats a request until it succeeds, in a cluster where an election can make it fail. A failed write may
+/// still have taken effect.
 ///
 /// # Errors
 /// The last error, if it does not succeed within [`TIMEOUT`](crate::TIMEOUT).

@@ -1,9 +1,9 @@
 //! Compares the speed of Raft libraries: three members in one thread, with logs in memory and messages passed
 //! directly.
 //!
-//! Each line of output is `library, entries proposed at once, entries per second`. An entry counts when the leader
-//! has applied it. Entries are proposed in one call if the library supports it. `etcd/main.go` does the same with
-//! etcd's library.
+//! Each line of output is `library, entries proposed at once, entries per second`. An entry counts when the
+//! leader has applied it. Entries are proposed in one call if the library supports it. `etcd/main.go` does
+//! the same with etcd's library.
 
 mod cairn;
 mod openraft_store;

@@ -110,7 +110,8 @@ impl Input {
         put_all(address, [last.clone()].into_iter())
     }
 
-    /// The number of bytes at the end of an output that contain the last key: a byte takes at most four when it is printed.
+    /// The number of bytes at the end of an output that contain the last key: a byte takes at most four when
+    /// it is printed.
     pub(super) fn tail_length(&self) -> usize {
         self.pairs.last().map_or(0, |(_, value)| 4 * value.len()) + 1_000
     }

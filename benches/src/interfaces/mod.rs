@@ -1,6 +1,7 @@
 //! The CPU time of every command and interface, beside etcd's.
 //!
-//! A [`Row`] is one job on one [`Input`]. It runs once for each product, and only the CPU time of one program counts:
+//! A [`Row`] is one job on one [`Input`]. It runs once for each product, and only the CPU time of one program
+//! counts:
 //!
 //! | kind | the measured program | its server | the jobs are in |
 //! |---|---|---|---|

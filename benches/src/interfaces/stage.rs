@@ -31,7 +31,8 @@ pub(super) enum Setup {
     Plain,
     /// Three members.
     Three,
-    /// 1,000 users, roles and leases. The user `many` has all roles, the role `many` 1,000 permissions, and lease 1 as many keys.
+    /// 1,000 users, roles and leases. The user `many` has all roles, the role `many` 1,000 permissions, and
+    /// lease 1 as many keys.
     Crowd,
     /// Mutual TLS.
     Ecdsa,

@@ -94,7 +94,8 @@ pub(super) fn whole(outcomes: &[Outcome]) -> String {
     tables.map(|(head, rows)| table(head, &rows)).collect::<Vec<_>>().join("\n")
 }
 
-/// Replaces the two tables of a page. Beside etcd, it lists only the worst row of each job that misses the target.
+/// Replaces the two tables of a page. Beside etcd, it lists only the worst row of each job that misses the
+/// target.
 pub(super) fn publish(page: &str, outcomes: &[Outcome]) -> Result<String> {
     let (compared, own) = sorted(outcomes);
     let (mut missed, met): (Vec<&Outcome>, Vec<&Outcome>) =

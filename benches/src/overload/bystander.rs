@@ -1,4 +1,5 @@
-//! The modest clients: one renews 10,000 leases of five seconds, and one gets and puts a key 100 times per second.
+//! The modest clients: one renews 10,000 leases of five seconds, and one gets and puts a key 100 times per
+//! second.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -35,8 +36,8 @@ pub(super) struct Noticed {
     pub(super) lost: Option<usize>,
 }
 
-/// Runs `load` beside the modest clients, which have a thread of their own. Latency is measured from the time at which `load`
-/// calls its argument.
+/// Runs `load` beside the modest clients, which have a thread of their own. Latency is measured from the time
+/// at which `load` calls its argument.
 pub(super) fn beside<T>(target: &Target, load: impl FnOnce(&dyn Fn()) -> Result<T>) -> Result<(T, Noticed)> {
     let is_done = &AtomicBool::new(false);
     let (ready, is_ready) = mpsc::channel();

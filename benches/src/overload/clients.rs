@@ -1,4 +1,5 @@
-//! The careless clients. They send encoded requests and discard the responses, so that they need little CPU time.
+//! The careless clients. They send encoded requests and discard the responses, so that they need little CPU
+//! time.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -85,8 +86,8 @@ pub(super) fn framed(message: &impl prost::Message) -> Bytes {
 
 type Work = Rc<Cell<u64>>;
 
-/// Runs crowds for `window`, and returns the units of work per second of each. Then all connections are closed.
-/// `begin` is called when the callers are ready.
+/// Runs crowds for `window`, and returns the units of work per second of each. Then all connections are
+/// closed. `begin` is called when the callers are ready.
 pub(super) fn drive(
     target: &Target,
     crowds: &[Crowd],
@@ -101,7 +102,8 @@ pub(super) fn drive(
             let mut connections = Vec::new();
             for _ in 0..crowd.connections {
                 connections.push(match crowd.act {
-                    // With the default window of gRPC's libraries, so that the driver does not buffer the responses.
+                    // With the default window of gRPC's libraries, so that the driver does not buffer the
+                    // responses.
                     Act::Unread(..) => Connection::with_window(target.address, 64 << 10)
                         .await?
                         .with_token(target.token.clone()),

@@ -1,9 +1,9 @@
 //! Measures a member under careless clients, with `--memory-limit 256MiB` and 200 MB of data.
 //!
-//! Each load ([`loads`]) runs against a new process on a copy of the same data, beside a modest client ([`bystander`]).
-//! Its *peak* is measured first, with one caller per core. Then all its callers run, and their useful throughput is
-//! compared with that peak. The mix runs all loads that keep the data at once, on three members: its useful throughput is
-//! the sum of the fractions of their peaks that they reach.
+//! Each load ([`loads`]) runs against a new process on a copy of the same data, beside a modest client
+//! ([`bystander`]). Its *peak* is measured first, with one caller per core. Then all its callers run, and
+//! their useful throughput is compared with that peak. The mix runs all loads that keep the data at once, on
+//! three members: its useful throughput is the sum of the fractions of their peaks that they reach.
 
 mod bystander;
 mod clients;
@@ -35,7 +35,8 @@ const LIMIT_MIB: u64 = 256;
 /// A server is killed when it has more memory, as a container would be.
 const KILL_BYTES: u64 = 4 << 30;
 
-/// A server is also killed when a load has not ended so long after its window, so that no request can hang for ever.
+/// A server is also killed when a load has not ended so long after its window, so that no request can hang
+/// for ever.
 const KILL_AFTER: Duration = Duration::from_secs(60);
 
 /// The target for the cost of `--overload enforce`.
@@ -170,8 +171,8 @@ fn term(target: &Target) -> Result<u64> {
     Ok(status?.into_inner().raft_term)
 }
 
-/// Measures the peak of each load, and then runs all. Returns the sum of their fractions of their peaks. The modest clients
-/// run in both phases, since they need CPU time too.
+/// Measures the peak of each load, and then runs all. Returns the sum of their fractions of their peaks. The
+/// modest clients run in both phases, since they need CPU time too.
 fn overload(task: &Task, target: &Target, loads: &[&Load]) -> Result<(Noticed, Option<f64>)> {
     let mut crowds: Vec<Crowd> = loads.iter().map(|load| (load.crowd)()).collect();
     if loads.len() > 1 {
@@ -194,13 +195,14 @@ fn overload(task: &Task, target: &Target, loads: &[&Load]) -> Result<(Noticed, O
     Ok((noticed, fractions.reduce(|sum, fraction| sum + fraction)))
 }
 
-/// Returns the most anonymous memory of any member until `is_done`. Kills all members when one passes [`KILL_BYTES`], or at
-/// the deadline.
+/// Returns the most anonymous memory of any member until `is_done`. Kills all members when one passes
+/// [`KILL_BYTES`], or at the deadline.
 fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
     let mut peak = 0;
     while !is_done.load(Ordering::Relaxed) {
         let memory = |&pid: &u32| Probe { pids: vec![pid], data_dirs: Vec::new() }.anonymous();
-        // Half of the sum counts too if that passes the mark, so that three members cannot exhaust the machine.
+        // Half of the sum counts too if that passes the mark, so that three members cannot exhaust the
+        // machine.
         let together = probe.anonymous().map(|sum| sum / 2).filter(|&half| half > KILL_BYTES);
         peak = probe.pids.iter().filter_map(memory).chain(together).fold(peak, u64::max);
         if peak > KILL_BYTES || Instant::now() > deadline {
@@ -213,10 +215,11 @@ fn watch_memory(probe: &Probe, is_done: &AtomicBool, deadline: Instant) -> u64 {
     peak
 }
 
-/// Compares the work per CPU second with `--overload enforce` and `off`, without overload. True if the target is met.
+/// Compares the work per CPU second with `--overload enforce` and `off`, without overload. True if the target
+/// is met.
 ///
-/// The speed of a machine drifts, and two processes of one binary differ by their layout in memory. So short windows alternate,
-/// and the processes are replaced several times.
+/// The speed of a machine drifts, and two processes of one binary differ by their layout in memory. So short
+/// windows alternate, and the processes are replaced several times.
 fn cost(task: &Task, program: &Program) -> Result<bool> {
     const PAIRS: usize = 4;
     const ROUNDS: usize = 16;

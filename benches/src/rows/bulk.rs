@@ -59,8 +59,8 @@ pub(super) fn list(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     subject.fill("list/", 0..keys, LIST_VALUE)?;
     let mut sample = grown_by_list(subject, settings, keys as usize)?;
     if let Some(server) = subject.server.as_deref_mut() {
-        // Filling and restarting both leave free memory that a list may use unnoticed, but not equally much. The
-        // greater growth counts.
+        // Filling and restarting both leave free memory that a list may use unnoticed, but not equally much.
+        // The greater growth counts.
         server.start_again(First::Read)?;
         subject.probe = server.probe();
         let again = grown_by_list(subject, settings, keys as usize)?;

@@ -17,7 +17,8 @@ use crate::process::Program;
 
 const KEYS: u64 = 100_000;
 
-/// Each read that may wait for the disk takes 5 ms longer. The last two calls are traced for the reason in `conditions.rs`.
+/// Each read that may wait for the disk takes 5 ms longer. The last two calls are traced for the reason in
+/// `conditions.rs`.
 const SLOW_READS: &str = "strace --daemonize --follow-forks --seccomp-bpf --output=/dev/null \
     --trace=pread64,set_robust_list,sigaltstack --inject=pread64:delay_exit=5000us";
 
@@ -43,7 +44,8 @@ pub(super) fn readers(subject: &mut Subject<'_>, settings: &Settings) -> Result<
     Ok(Sample(figures.into_iter().chain([(Metric::Bystander, shares.fold(0.0, f64::max))]).collect()))
 }
 
-/// Returns the readers' keys per second, and the bystander's medians for a get, a put and a renewal, in seconds.
+/// Returns the readers' keys per second, and the bystander's medians for a get, a put and a renewal, in
+/// seconds.
 async fn beside(
     address: SocketAddr,
     readers: usize,

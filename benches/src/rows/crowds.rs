@@ -1,5 +1,5 @@
-//! Ten times as many watches, leases, connections, users and keys as large clusters have: how long the server takes for
-//! them, what memory each needs, and how long a put waits meanwhile.
+//! Ten times as many watches, leases, connections, users and keys as large clusters have: how long the server
+//! takes for them, what memory each needs, and how long a put waits meanwhile.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,7 +47,8 @@ const QUIET: Duration = Duration::from_secs(2);
 /// The clients that write at the same time.
 const WRITERS: u64 = 200;
 
-/// Makes a crowd, and measures the time, the server's CPU time, and what memory each of `count` takes once all are there.
+/// Makes a crowd, and measures the time, the server's CPU time, and what memory each of `count` takes once
+/// all are there.
 async fn measured<T>(
     probe: &Probe,
     count: u64,
@@ -66,7 +67,8 @@ async fn measured<T>(
     Ok((crowd, sample))
 }
 
-/// A client on a thread of its own that puts a key, again and again, on as many connections as there are cores.
+/// A client on a thread of its own that puts a key, again and again, on as many connections as there are
+/// cores.
 struct Putter {
     /// The thread ends once this is dropped.
     _alive: Arc<()>,
@@ -79,7 +81,8 @@ impl Putter {
         let is_alive = Arc::downgrade(&alive);
         let thread = std::thread::spawn(move || {
             run_calls(async {
-                // A server may serve each connection on one of its threads. The puts are to meet the busy one.
+                // A server may serve each connection on one of its threads. The puts are to meet the busy
+                // one.
                 let mut connections = Vec::new();
                 let mut longest = Duration::ZERO;
                 for _ in 0..std::thread::available_parallelism()?.get() {

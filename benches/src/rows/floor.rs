@@ -1,6 +1,7 @@
 //! The least work of an update on three members: six messages over TCP, and three synced writes.
 //!
-//! Three threads stand in for the members. They have no HTTP, Raft, checksums, index or database, and the client is at the leader.
+//! Three threads stand in for the members. They have no HTTP, Raft, checksums, index or database, and the
+//! client is at the leader.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};

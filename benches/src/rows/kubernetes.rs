@@ -1,8 +1,9 @@
-//! The requests of a Kubernetes cluster with 100,000 nodes, at a share of their rate, on three members with mutual TLS.
+//! The requests of a Kubernetes cluster with 100,000 nodes, at a share of their rate, on three members with
+//! mutual TLS.
 //!
-//! Such a cluster compacts every five minutes, and an API server that restarts lists nine pods per node. Here one shorter *period* has
-//! one compaction and one list. The numbers of pods and nodes shrink with the rate and the period, so each write bears the same share
-//! of both.
+//! Such a cluster compacts every five minutes, and an API server that restarts lists nine pods per node. Here
+//! one shorter *period* has one compaction and one list. The numbers of pods and nodes shrink with the rate
+//! and the period, so each write bears the same share of both.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -37,8 +38,8 @@ use crate::wire::fields;
 /// The share of the rate that etcd and the driver sustain on two cores.
 const SHARE: f64 = 1.0 / 20.0;
 
-/// The requests that leave together. Members then batch them as they would at the whole rate, where few writes have a sync or a message
-/// of their own.
+/// The requests that leave together. Members then batch them as they would at the whole rate, where few
+/// writes have a sync or a message of their own.
 const BURST: usize = 256;
 
 const API_SERVERS: usize = 10;
@@ -62,7 +63,8 @@ enum Kind {
 const RATES: [(Kind, u64); 5] =
     [(Kind::Lease, 10_000), (Kind::Pod, 3_000), (Kind::Node, 333), (Kind::Event, 2_000), (Kind::Get, 2_000)];
 
-/// The prefix and the size of each kind of object, and the number of those that exist. The first three are watched.
+/// The prefix and the size of each kind of object, and the number of those that exist. The first three are
+/// watched.
 const OBJECTS: [(&str, usize, f64); 4] = [
     ("/registry/leases/", 500, 100_000.0),
     ("/registry/pods/", 10_000, 900_000.0),
@@ -334,7 +336,8 @@ fn secure(server: &mut Server) -> Result<Arc<ClientConfig>> {
     Ok(tls)
 }
 
-/// One period lasts twelve windows, after half a period of warm-up. Its operations are writes, and its latencies those of whole bursts.
+/// One period lasts twelve windows, after half a period of warm-up. Its operations are writes, and its
+/// latencies those of whole bursts.
 pub(super) fn large_cluster(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let is_cairn = subject.is_cairn;
     let period = 12 * settings.window;

@@ -33,7 +33,8 @@ const PAGE_KEYS: u64 = 100_000;
 const PAGE: u64 = 500;
 /// Puts per second of the open loop.
 pub(super) const RATE: f64 = 5000.0;
-/// A rate that etcd sustains from 1,000 connections on two cores. A queue of requests would add to its memory.
+/// A rate that etcd sustains from 1,000 connections on two cores. A queue of requests would add to its
+/// memory.
 const SUSTAINED_RATE: f64 = 2000.0;
 /// The rate for a cluster on a machine with two cores. At 2,000 etcd has a queue, and its median is 50 ms.
 const RATE_OF_SEVERAL: f64 = 1000.0;
@@ -70,7 +71,8 @@ pub(super) fn put_rate(subject: &mut Subject<'_>, settings: &Settings) -> Result
     put_at(subject, settings, if subject.addresses.len() == 1 { RATE } else { RATE_OF_SEVERAL })
 }
 
-/// Each client has a connection. All servers get the same number of puts, so that their memory can be compared.
+/// Each client has a connection. All servers get the same number of puts, so that their memory can be
+/// compared.
 pub(super) fn put_from_many(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let rate = if subject.addresses.len() == 1 { SUSTAINED_RATE } else { RATE_OF_SEVERAL };
     put_on(subject, settings, settings.clients, rate)
@@ -225,8 +227,8 @@ pub(super) fn compare_and_put(
         let mut kv = caller.connection.kv();
         let value = value(length);
         let key = key("txn/", caller.index as u64);
-        // Each caller has its own key, so the comparison succeeds, except for the first one on a used server. Its
-        // failure branch returns the revision.
+        // Each caller has its own key, so the comparison succeeds, except for the first one on a used server.
+        // Its failure branch returns the revision.
         let mut known = 0;
         Ok(async move || {
             let answer = kv.txn(update(&key, &value, known)).await?.into_inner();

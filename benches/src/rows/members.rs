@@ -49,8 +49,8 @@ pub(super) fn put_rate(subject: &mut Subject<'_>, settings: &Settings) -> Result
 /// The rate that a cluster on a small machine answers without a queue.
 const RATE: f64 = 1000.0;
 
-/// Runs a load twice, the second time with a paused follower. That one has no clients, so both runs use the same
-/// members.
+/// Runs a load twice, the second time with a paused follower. That one has no clients, so both runs use the
+/// same members.
 fn with_and_without(
     subject: &mut Subject<'_>,
     mut load: impl FnMut(&mut Subject<'_>) -> Result<Sample>,

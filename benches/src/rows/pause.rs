@@ -18,8 +18,8 @@ use crate::metric::{Metric, Sample, percentile};
 /// Keys, each overwritten [`OVERWRITES`] times: together 500,000 versions to remove.
 const KEYS: u64 = 50_000;
 const OVERWRITES: usize = 10;
-/// The minimum time before and after the start of the compaction. It has 10,000 puts, so that the p99 is more than a
-/// few calls.
+/// The minimum time before and after the start of the compaction. It has 10,000 puts, so that the p99 is more
+/// than a few calls.
 const AT_LEAST: Duration = Duration::from_secs(2);
 /// The interval between the starts of two lists, so that a faster server does not get more of them.
 const LIST_EVERY: Duration = Duration::from_secs(1);

@@ -13,9 +13,11 @@ use crate::keys::{key, put_all, value};
 use crate::metric::{Metric, Sample};
 use crate::process::{First, Member, Program};
 
-/// Puts per second that seven servers on two cores sustain. A saturated leader makes larger batches, and so seems cheaper.
+/// Puts per second that seven servers on two cores sustain. A saturated leader makes larger batches, and so
+/// seems cheaper.
 pub(super) const LIGHT_RATE: f64 = 1_000.0;
-/// If the leader's own events take longer, in seconds at p99, the machine is saturated and the lag has no meaning.
+/// If the leader's own events take longer, in seconds at p99, the machine is saturated and the lag has no
+/// meaning.
 const SATURATED: f64 = 0.1;
 
 /// Replicas below the leader. They are ended and removed when this is dropped.
@@ -46,7 +48,8 @@ impl Tree {
     }
 }
 
-/// Runs a row on members that have a secret. Its clients use the leader alone, and its probe measures the leader alone.
+/// Runs a row on members that have a secret. Its clients use the leader alone, and its probe measures the
+/// leader alone.
 fn with_tree(
     subject: &mut Subject<'_>,
     row: impl FnOnce(&mut Subject<'_>, &mut Tree) -> Result<Sample>,
@@ -120,7 +123,8 @@ pub(super) fn watchers(subject: &mut Subject<'_>, settings: &Settings) -> Result
     })
 }
 
-/// The time from the start of a replica that has missed 40 MB until it has applied them. With etcd, a learner takes its place.
+/// The time from the start of a replica that has missed 40 MB until it has applied them. With etcd, a learner
+/// takes its place.
 pub(super) fn catch_up(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let measure = |leader, late, start: &mut dyn FnMut() -> Result<()>| {
         // Equal values would be compressed.

@@ -42,7 +42,8 @@ pub(super) fn last_key(subject: &mut Subject<'_>, settings: &Settings) -> Result
     })
 }
 
-/// Each set has a lease, whose ID is its size. A user who is not root needs permission for all keys of the lease.
+/// Each set has a lease, whose ID is its size. A user who is not root needs permission for all keys of the
+/// lease.
 pub(super) fn leased_put(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let put = |key, lease: u64| PutRequest { key, lease: lease as i64, ..Default::default() };
     run_calls(async {
@@ -162,8 +163,8 @@ pub(super) fn hash(subject: &mut Subject<'_>, settings: &Settings, length: usize
     })
 }
 
-/// A physical compaction makes both servers write what they have buffered. It keeps the tombstones of its own revision, so a put
-/// comes first.
+/// A physical compaction makes both servers write what they have buffered. It keeps the tombstones of its own
+/// revision, so a put comes first.
 pub(super) fn flush(subject: &Subject<'_>) -> Result<()> {
     compact(subject.address(), subject.fill("flush/", 0..1, 1)?)
 }

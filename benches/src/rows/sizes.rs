@@ -1,5 +1,5 @@
-//! Objects with the sizes of Kubernetes': puts, disk usage, the start of a full store, and the load of Kubernetes'
-//! own tests for etcd.
+//! Objects with the sizes of Kubernetes': puts, disk usage, the start of a full store, and the load of
+//! Kubernetes' own tests for etcd.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -140,8 +140,8 @@ const POD_RATE: f64 = 600.0;
 /// The duration. Kubernetes compacts every 150 seconds.
 const PODS_FOR: Duration = Duration::from_secs(150);
 
-/// The load of kubernetes/perf-tests (`clusterloader2/testing/etcd`): three writers with 200 puts per second, a
-/// compaction, and a defragmentation. Its results come from the server's histograms.
+/// The load of kubernetes/perf-tests (`clusterloader2/testing/etcd`): three writers with 200 puts per second,
+/// a compaction, and a defragmentation. Its results come from the server's histograms.
 pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let length = if settings.reduced { PODS_FOR / 10 } else { PODS_FOR };
     let revision = subject.fill("/registry/pods/default/pod-", 0..PODS, POD)?;

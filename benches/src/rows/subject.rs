@@ -21,7 +21,8 @@ pub(super) const VALUE: usize = 256;
 /// The number of connections for many callers.
 pub(super) const CONNECTIONS: usize = 50;
 
-/// The prefix of the store that rows share, and the size of its values. Kubernetes' smallest objects have as many.
+/// The prefix of the store that rows share, and the size of its values. Kubernetes' smallest objects have as
+/// many.
 pub(super) const STORED: &str = "store/";
 pub(super) const STORED_VALUE: usize = 2_000;
 
@@ -108,8 +109,8 @@ impl Subject<'_> {
         Ok(revision)
     }
 
-    /// Fills the store to the chosen size, or else to `bytes`, unless an earlier row has done it. Returns the number
-    /// of its keys.
+    /// Fills the store to the chosen size, or else to `bytes`, unless an earlier row has done it. Returns the
+    /// number of its keys.
     pub(super) fn fill_store(&self, settings: &Settings, bytes: u64) -> Result<u64> {
         let bytes = settings.gigabytes.map_or(settings.sized(bytes), |gigabytes| (gigabytes * 1e9) as u64);
         let keys = bytes / STORED_VALUE as u64;
@@ -134,7 +135,8 @@ impl Subject<'_> {
         self.server.as_deref_mut().context("this row needs a server that the driver starts itself")
     }
 
-    /// Restarts Cairn with a memory limit and these further flags, which override earlier ones. Leaves other servers alone.
+    /// Restarts Cairn with a memory limit and these further flags, which override earlier ones. Leaves other
+    /// servers alone.
     pub(super) fn restart_cairn(&mut self, settings: &Settings, more: &[&str]) -> Result<()> {
         let Some(server) = self.server.as_deref_mut().filter(|_| self.is_cairn) else { return Ok(()) };
         let mut flags = server.program().flags.clone();

@@ -1,7 +1,7 @@
 //! The effect of each background job on updates at a fixed rate.
 //!
-//! A row measures one window without the job, and then the updates that are due while it runs. A job that no request
-//! starts is switched on by a restart in between.
+//! A row measures one window without the job, and then the updates that are due while it runs. A job that no
+//! request starts is switched on by a restart in between.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ use crate::client::{Connection, run_calls};
 use crate::histograms::{exported, gauge};
 use crate::metric::{Metric, Sample};
 
-/// Updates per second. The rows measure blocking, not the capacity of two cores that also run the job and the driver.
+/// Updates per second. The rows measure blocking, not the capacity of two cores that also run the job and the
+/// driver.
 const RATE: f64 = 500.0;
 /// The size of the store, unless another is chosen.
 pub(super) const STORE: u64 = 1 << 30;

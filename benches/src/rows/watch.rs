@@ -1,8 +1,8 @@
 //! Watches: one put, many events.
 //!
-//! A value begins with the time of its put, so each event has its own latency. The number of puts without all their
-//! events is limited. Otherwise the driver, which shares the cores, could fall behind and measure how servers treat
-//! slow clients.
+//! A value begins with the time of its put, so each event has its own latency. The number of puts without all
+//! their events is limited. Otherwise the driver, which shares the cores, could fall behind and measure how
+//! servers treat slow clients.
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
@@ -135,7 +135,8 @@ pub(super) fn pods(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     fan_out(subject, settings, shape)
 }
 
-/// The lease objects of 130,000 Kubernetes nodes, each of which is updated every ten seconds. Three API servers watch them.
+/// The lease objects of 130,000 Kubernetes nodes, each of which is updated every ten seconds. Three API
+/// servers watch them.
 pub(super) fn node_leases(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let pace = Pace::PerSecond(13_000.0);
     fan_out(

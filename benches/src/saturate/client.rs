@@ -1,4 +1,5 @@
-//! A gRPC client that costs far less than any server: it writes a batch of calls at once, and then reads their responses.
+//! A gRPC client that costs far less than any server: it writes a batch of calls at once, and then reads
+//! their responses.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -101,7 +102,8 @@ impl BatchClient {
             send_window,
             unacknowledged,
         };
-        // etcd finds the protocol of a plain connection by its first headers, and needs its settings acknowledged before.
+        // etcd finds the protocol of a plain connection by its first headers, and needs its settings
+        // acknowledged before.
         client.flush()?;
         client.read()?;
         Ok(client)
@@ -158,7 +160,8 @@ impl BatchClient {
         Ok(self.socket.flush()?)
     }
 
-    /// Waits for all responses of the batch, and passes them to `check` in the order of their calls. Returns their number.
+    /// Waits for all responses of the batch, and passes them to `check` in the order of their calls. Returns
+    /// their number.
     pub(crate) fn responses(&mut self, mut check: impl FnMut(&[u8]) -> Result<()>) -> Result<usize> {
         while self.open > 0 {
             self.read()?;

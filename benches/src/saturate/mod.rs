@@ -1,7 +1,7 @@
 //! Measures a server that saturates one core.
 //!
-//! All members run on core 0, and the driver runs on core 1. The driver is so cheap ([`client`]) that the server is the limit.
-//! It checks every response, and each comparison of a compare-and-put must succeed.
+//! All members run on core 0, and the driver runs on core 1. The driver is so cheap ([`client`]) that the
+//! server is the limit. It checks every response, and each comparison of a compare-and-put must succeed.
 
 pub(crate) mod client;
 
@@ -83,7 +83,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
         for (name, program) in &task.systems {
             let wrapper = ["taskset", "-c", "0"].map(String::from).into();
             let mut server = Server::start(&Program { wrapper, ..program.clone() })?;
-            // On a TLS port that also serves HTTP, etcd passes gRPC through Go's HTTP server, which is much slower.
+            // On a TLS port that also serves HTTP, etcd passes gRPC through Go's HTTP server, which is much
+            // slower.
             let tls = task.tls.then(|| require_tls(&mut server, *name == ETCD)).transpose()?;
             let addresses = if task.tls { server.tls_addresses() } else { server.addresses()? };
             let probe = server.probe();
@@ -116,7 +117,8 @@ fn use_core(core: usize) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the server with ports that require a client certificate, and returns the settings of such a client.
+/// Restarts the server with ports that require a client certificate, and returns the settings of such a
+/// client.
 ///
 /// With `http_apart`, HTTP gets a port of its own.
 pub(crate) fn require_tls(server: &mut Server, http_apart: bool) -> Result<Arc<ClientConfig>> {
@@ -167,7 +169,8 @@ pub(crate) fn require_tls_with(
 /// One connection and its keys.
 struct Caller {
     client: BatchClient,
-    /// For compare-and-puts: the keys that only this caller writes, each with its revision, in the order of their turns.
+    /// For compare-and-puts: the keys that only this caller writes, each with its revision, in the order of
+    /// their turns.
     own: VecDeque<(u64, i64)>,
 }
 
@@ -253,7 +256,8 @@ pub(crate) fn compare_and_put(revision: i64, put: PutRequest, get: RangeRequest)
     }
 }
 
-/// The rate of a server on core 0 that only reads a request, writes it into space that it has allocated, syncs, and responds.
+/// The rate of a server on core 0 that only reads a request, writes it into space that it has allocated,
+/// syncs, and responds.
 fn bare_puts(directory: &Path, window: Duration) -> Result<f64> {
     const SPACE: usize = 8 << 20;
     let mut file = tempfile::tempfile_in(directory)?;

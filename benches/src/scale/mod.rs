@@ -88,7 +88,8 @@ pub(crate) fn run(task: &Task) -> Result<()> {
         fill(&mut run)?;
         for (phase, work) in PHASES {
             if !task.skipped.iter().any(|skipped| skipped == phase) {
-                // Some kernels evict idle pages within minutes, so a larger filling would end with a colder cache.
+                // Some kernels evict idle pages within minutes, so a larger filling would end with a colder
+                // cache.
                 if !matches!(phase, "restart" | "restore") {
                     run.server.probe().warm();
                 }
@@ -179,7 +180,8 @@ fn count(address: SocketAddr, prefix: &'static str) -> Result<usize> {
 fn fill(run: &mut Run<'_>) -> Result<()> {
     let all = (0..run.pods).map(pods::key).zip(run.values.iter().cloned().cycle());
     run.measure("fill", |leader| keys::put_in_batches(leader, all, FILL_BATCH))?;
-    // Freeing the gigabytes of WAL that the filling leaves can stall a disk, and is no part of the next phase.
+    // Freeing the gigabytes of WAL that the filling leaves can stall a disk, and is no part of the next
+    // phase.
     let filler = std::iter::repeat_n((Bytes::from("filler"), Bytes::new()), KEPT_ENTRIES);
     keys::put_in_batches(run.leader()?, filler, 1)?;
     std::thread::sleep(PURGED);

@@ -1,4 +1,5 @@
-//! The keys and values of pods. Clones would flatter a compression dictionary, so the values come from a real API server.
+//! The keys and values of pods. Clones would flatter a compression dictionary, so the values come from a real
+//! API server.
 
 use std::net::SocketAddr;
 use std::path::Path;

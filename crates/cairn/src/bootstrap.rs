@@ -1,5 +1,5 @@
-//! The first start of a member: the members of its cluster, from `--initial-cluster`, `--join`, SRV records or a
-//! discovery service. A member with data skips all of this.
+//! The first start of a member: the members of its cluster, from `--initial-cluster`, `--join`, SRV records
+//! or a discovery service. A member with data skips all of this.
 
 use std::io;
 
@@ -23,7 +23,8 @@ pub(crate) struct Bootstrap {
     pub(crate) state: ClusterState,
     /// The members in the form of `--initial-cluster`.
     pub(crate) initial_cluster: String,
-    /// The cluster token. The IDs of the cluster and its members are derived from it, and from the names and URLs.
+    /// The cluster token. The IDs of the cluster and its members are derived from it, and from the names and
+    /// URLs.
     pub(crate) token: String,
     /// The host name that all peers' certificates contain; None if each contains its own.
     pub(crate) server_name: Option<String>,
@@ -56,7 +57,8 @@ pub(crate) fn find(
         from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
         let members = config.initial_members(&config.initial_cluster).map_err(|error| error.to_string())?;
-        // With `--restore-if-empty`, a single member begins a new cluster, since it has no other member to join.
+        // With `--restore-if-empty`, a single member begins a new cluster, since it has no other member to
+        // join.
         let restores = config.member.restore_if_empty && members.len() == 1;
         Ok(Found::Cluster(Bootstrap {
             members,
@@ -85,7 +87,8 @@ fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) 
     }
 }
 
-/// Returns the `--join` settings and copies of the peer listeners, with which a machine without data responds to the other machines.
+/// Returns the `--join` settings and copies of the peer listeners, with which a machine without data responds
+/// to the other machines.
 pub(crate) fn join_settings(
     config: &Config,
     name: &str,
@@ -220,7 +223,8 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
     Ok(Bootstrap { members: found, state, initial_cluster, token, server_name: None })
 }
 
-/// Runs a future that may wait for other members for days. SIGINT and SIGTERM cancel it with an error. They need handlers, because the first process of a container ignores signals that have none.
+/// Runs a future that may wait for other members for days. SIGINT and SIGTERM cancel it with an error. They
+/// need handlers, because the first process of a container ignores signals that have none.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> Result<T, String> {
     let to_message = |error| format!("cannot listen for signals: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread()

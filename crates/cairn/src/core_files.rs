@@ -5,7 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The environment variable that allows core files, for developers.
 const ALLOW: &str = "CAIRN_CORE_FILES";
 
-/// The limit at which Linux neither writes a core file nor pipes it to a program. A limit of 0 does not stop the pipe.
+/// The limit at which Linux neither writes a core file nor pipes it to a program. A limit of 0 does not stop
+/// the pipe.
 const NO_CORE_LIMIT: u64 = 1;
 
 /// Keeps the kernel from dumping the memory of this process.
@@ -15,7 +16,8 @@ pub(crate) fn forbid() {
     if std::env::var_os(ALLOW).is_some() {
         let _ = setrlimit(Resource::Core, Rlimit { current: maximum, maximum });
     } else if setrlimit(Resource::Core, Rlimit { current: Some(NO_CORE_LIMIT), maximum }).is_err() {
-        // The hard limit is 0, so the limit cannot be set to 1. Marking the process as not dumpable is only the fallback, since that also locks out debuggers and profilers.
+        // The hard limit is 0, so the limit cannot be set to 1. Marking the process as not dumpable is only
+        // the fallback, since that also locks out debuggers and profilers.
         platform::forbid_dumps();
     }
 }

@@ -6,7 +6,8 @@ use std::path::Path;
 use settings::config::load::{LoadOutcome, System, load};
 use settings::line::Line;
 
-/// Loads a configuration from `input`, which has three parts: lines with environment variables, one command line that begins with `cairn` and is split at spaces, and the contents of the configuration file `c.yml`.
+/// Loads a configuration from `input`, which has three parts: lines with environment variables, one command
+/// line that begins with `cairn` and is split at spaces, and the contents of the configuration file `c.yml`.
 ///
 /// # Panics
 /// If loading fails without a message.

@@ -39,13 +39,15 @@ More help:
   cairn --help | less    All commands, and all flags of the server
 ";
 
-/// The help for a command line. Only `-h` or `help` on a terminal prints the summary, because programs search the output of `--help`, and any output in a pipe, for flags.
+/// The help for a command line. Only `-h` or `help` on a terminal prints the summary, because programs search
+/// the output of `--help`, and any output in a pipe, for flags.
 pub(crate) fn of(line: &Line, is_terminal: bool) -> String {
     let wants_all = line.arguments().iter().any(|word| word.contains("-help"));
     if line.program == Program::Cairn && is_terminal && !wants_all { summary() } else { full(line.program) }
 }
 
-/// The short help, which lists the commands by group. The first groups have a description of each command, and the others only the names.
+/// The short help, which lists the commands by group. The first groups have a description of each command,
+/// and the others only the names.
 fn summary() -> String {
     const DESCRIBED_GROUPS: usize = 3;
     let mut text = "Usage:

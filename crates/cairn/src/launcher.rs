@@ -1,6 +1,8 @@
-//! Implements [`server::Launcher`] for the real process, between the opening of its ports and the start of its member.
+//! Implements [`server::Launcher`] for the real process, between the opening of its ports and the start of
+//! its member.
 //!
-//! [`server::prepare`] decides which steps a start needs, such as finding the cluster, a repair or a restore. This module does the steps that need the ports, the discovery settings or signal handlers.
+//! [`server::prepare`] decides which steps a start needs, such as finding the cluster, a repair or a restore.
+//! This module does the steps that need the ports, the discovery settings or signal handlers.
 
 use std::convert::Infallible;
 use std::sync::mpsc::Sender;
@@ -19,7 +21,8 @@ use crate::{logging, repair, systemd};
 /// The delays before a step of the start is retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The longest pause between two checks while the start waits because of existing backups. Each check looks for an operator's decision, and for initial members that are running.
+/// The longest pause between two checks while the start waits because of existing backups. Each check looks
+/// for an operator's decision, and for initial members that are running.
 const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A process between the opening of its ports and the start of its member.
@@ -27,7 +30,8 @@ pub(crate) struct Launcher<'a> {
     config: &'a Config,
     /// `None` only while a step has borrowed the ports. A repair closes the client ports.
     ports: Option<Ports>,
-    /// While this is set, systemd's start timeout is extended. It is set at the first step whose duration grows with the data.
+    /// While this is set, systemd's start timeout is extended. It is set at the first step whose duration
+    /// grows with the data.
     extension: Option<Sender<Infallible>>,
     backoff: Backoff,
 }
@@ -41,7 +45,8 @@ impl<'a> Launcher<'a> {
         self.ports.take().expect("the ports are open between two steps")
     }
 
-    /// Responds on the peer ports while this process waits, since the other machines and liveness probes keep connecting.
+    /// Responds on the peer ports while this process waits, since the other machines and liveness probes keep
+    /// connecting.
     fn respond_to_probes(&self, member: &server::Config) -> Result<(), String> {
         let ports = server::Launcher::peer_listeners(self);
         let (join, ports) =

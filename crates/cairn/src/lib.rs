@@ -1,8 +1,12 @@
 //! The code of the `cairn` binary: its commands, its server log, and the start of a member.
 //!
-//! The binary also replaces etcd's programs when it is called through a link named `etcd`, `etcdctl` or `etcdutl`. So many messages, exit codes and formats here are copies of theirs.
+//! The binary also replaces etcd's programs when it is called through a link named `etcd`, `etcdctl` or
+//! `etcdutl`. So many messages, exit codes and formats here are copies of theirs.
 //!
-//! Commands form *trees*, as in Go's cobra library, which etcdctl uses: a command has flags, and subcommands `below` it. A *family* is a command with subcommands, and a `Call` is a parsed command line. A `Note` is a log message as a value, which can be created before the log is open. A member's *store* is its database, the file `member/cairn.redb`.
+//! Commands form *trees*, as in Go's cobra library, which etcdctl uses: a command has flags, and subcommands
+//! `below` it. A *family* is a command with subcommands, and a `Call` is a parsed command line. A `Note` is a
+//! log message as a value, which can be created before the log is open. A member's *store* is its database,
+//! the file `member/cairn.redb`.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -87,7 +91,8 @@ fn acts_as_etcd(line: &Line, action: &Action) -> bool {
 fn start(line: &Line) -> ExitCode {
     let env = Vec::from_iter(std::env::vars_os().map(|(name, value)| {
         let name = name.to_string_lossy().into_owned();
-        // Only directories keep bytes that are not UTF-8. Other values are converted lossily as in release 0.7.0, so that a secret with such bytes stays the same.
+        // Only directories keep bytes that are not UTF-8. Other values are converted lossily as in release
+        // 0.7.0, so that a secret with such bytes stays the same.
         let value = if name.ends_with("_DIR") {
             go_compat::text::of(value.as_bytes())
         } else {
@@ -165,7 +170,9 @@ fn set_failpoints() -> Result<(), String> {
     web::serve_failpoints(&address).map(drop).map_err(|error| format!("failpoints at {address}: {error}"))
 }
 
-/// Guesses the address at which other members reach this machine. It is the local address of the first route that exists: to a member that is given by IP address, the default route, or to a member that is given by name.
+/// Guesses the address at which other members reach this machine. It is the local address of the first route
+/// that exists: to a member that is given by IP address, the default route, or to a member that is given by
+/// name.
 fn default_host(members: &[&str]) -> Option<IpAddr> {
     // This address is reserved for documentation, so only the default route leads to it.
     const ELSEWHERE: &str = "192.0.2.1";
@@ -174,8 +181,8 @@ fn default_host(members: &[&str]) -> Option<IpAddr> {
     addresses.into_iter().chain([ELSEWHERE]).chain(names).find_map(address_on_route)
 }
 
-/// The address of this machine on the route to a host. No packet is sent: to connect a datagram socket only reads the
-/// routing table.
+/// The address of this machine on the route to a host. No packet is sent: to connect a datagram socket only
+/// reads the routing table.
 fn address_on_route(host: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect((host, 9)).ok()?;

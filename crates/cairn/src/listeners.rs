@@ -158,7 +158,8 @@ fn warn_unused_tls(kind: &str, settings: &Settings, urls: &[Url]) {
     }
 }
 
-/// The TLS server for the listeners of `urls`; `None` if no URL uses TLS. `missing_certificate` builds the error for a TLS URL without a certificate.
+/// The TLS server for the listeners of `urls`; `None` if no URL uses TLS. `missing_certificate` builds the
+/// error for a TLS URL without a certificate.
 fn server(
     settings: &Settings,
     protocols: &[&str],
@@ -172,8 +173,8 @@ fn server(
     Server::new(settings.clone(), protocols).map(Some).map_err(|error| error.to_string())
 }
 
-/// TLS for `--listen-metrics-urls`. As in etcd, and unlike at the client port, a client whose certificate names hosts must
-/// connect from one of them.
+/// TLS for `--listen-metrics-urls`. As in etcd, and unlike at the client port, a client whose certificate
+/// names hosts must connect from one of them.
 fn metrics_server(config: &Config, client: &Settings) -> Result<Option<Server>, String> {
     let settings = Settings { check_addresses: config.security.check_metrics_addresses, ..client.clone() };
     server(&settings, &CLIENT_PROTOCOLS, &config.listen_metrics_urls, |_| {

@@ -1,13 +1,15 @@
 //! The server log, in etcd's format.
 //!
-//! All crates log through `tracing`. Events are written as etcd's logging library zap writes them (`line.rs`): as JSON with `level`, `ts`,
-//! `caller`, `msg` and the event's fields, or in columns with `--log-format=console`. A separate thread writes
-//! (`queue.rs`), so that a stopped terminal or a full pipe does not block the server.
+//! All crates log through `tracing`. Events are written as etcd's logging library zap writes them
+//! (`line.rs`): as JSON with `level`, `ts`, `caller`, `msg` and the event's fields, or in columns with
+//! `--log-format=console`. A separate thread writes (`queue.rs`), so that a stopped terminal or a full pipe
+//! does not block the server.
 //!
-//! If standard error is a terminal and `--log-format` is not given, the lines have a human-readable format instead (`human_format.rs`).
+//! If standard error is a terminal and `--log-format` is not given, the lines have a human-readable format
+//! instead (`human_format.rs`).
 //!
-//! * A field whose `Debug` output is a list of JSON values, such as `?urls` for a `Vec<String>`, becomes a JSON list.
-//!   A `SystemTime` becomes a time like `ts`.
+//! * A field whose `Debug` output is a list of JSON values, such as `?urls` for a `Vec<String>`, becomes a
+//!   JSON list. A `SystemTime` becomes a time like `ts`.
 //! * The targets [`FATAL`] and [`PANIC`] turn an error event into a line of that level.
 //! * Events of dependencies are written only at level warn and above.
 
@@ -102,7 +104,8 @@ struct Log {
 /// # Errors
 /// No thread can be started, an output cannot be opened, or the log is already started.
 pub(crate) fn start(options: &Options) -> Result<(), String> {
-    // Check that threads can be started at all. The log is written by a thread, so without this check the process would fail with no message.
+    // Check that threads can be started at all. The log is written by a thread, so without this check the
+    // process would fail with no message.
     std::thread::Builder::new().spawn(|| ()).map(|probe| drop(probe.join())).map_err(|error| {
         format!(
             "cannot start a thread: {error}; check the limit of processes (ulimit -u, pids.max, TasksMax=) and that the \
@@ -172,7 +175,8 @@ fn format_note(note: &Note, format: Format, at: SystemTime) -> String {
     line.end()
 }
 
-/// A guard that flushes the log when it is dropped, and gives up after some seconds without progress. `main` holds one, so a panic flushes the log too.
+/// A guard that flushes the log when it is dropped, and gives up after some seconds without progress. `main`
+/// holds one, so a panic flushes the log too.
 pub(crate) struct Finish;
 
 impl Drop for Finish {
@@ -194,7 +198,8 @@ struct ToLog<F> {
 impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let level = level_of(metadata);
-        // Events of level info are enabled even if they are not written, because the module `waiting` reads them.
+        // Events of level info are enabled even if they are not written, because the module `waiting` reads
+        // them.
         (level >= self.level || level >= Level::Info)
             && (level >= Level::Warn || !line::is_foreign(metadata.target()))
     }

@@ -1,11 +1,12 @@
 //! `--memory-mlock`: keeps the member from being swapped out.
 //!
-//! etcd locks its database, which it maps into memory. Cairn reads its store into ordinary memory, so it locks all
-//! pages in use, now and later. Pages that are reserved but never touched stay unlocked, since allocators reserve far
-//! more than they use.
+//! etcd locks its database, which it maps into memory. Cairn reads its store into ordinary memory, so it
+//! locks all pages in use, now and later. Pages that are reserved but never touched stay unlocked, since
+//! allocators reserve far more than they use.
 //!
-//! The allocator returns freed memory with `MADV_DONTNEED`, which fails for locked pages. They would count as used for ever, so
-//! one burst of requests would leave memory short until a restart. [`monitor`] therefore suspends the lock to return them.
+//! The allocator returns freed memory with `MADV_DONTNEED`, which fails for locked pages. They would count as
+//! used for ever, so one burst of requests would leave memory short until a restart. [`monitor`] therefore
+//! suspends the lock to return them.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -24,10 +25,12 @@ const BLOCK_SIZES: [usize; 4] = [8 << 10, 64 << 10, 256 << 10, OWN_PAGE];
 /// A block size for which mimalloc uses a separate page.
 const OWN_PAGE: usize = 1 << 20;
 
-/// The bytes that [`free_again`] allocates between two measurements of the process. Once the process has grown by this much, all freed memory has been reused.
+/// The bytes that [`free_again`] allocates between two measurements of the process. Once the process has
+/// grown by this much, all freed memory has been reused.
 const STEP: usize = 1 << 20;
 
-/// mimalloc returns memory to the system a second after it was freed, and only a part each time that it frees a page. So a page is freed [`PURGES`] times, at this interval.
+/// mimalloc returns memory to the system a second after it was freed, and only a part each time that it frees
+/// a page. So a page is freed [`PURGES`] times, at this interval.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 const PURGES: usize = 20;
 
@@ -55,7 +58,8 @@ pub(crate) fn lock() -> Result<(), String> {
     Err(format!("cannot lock memory (--memory-mlock): {why}"))
 }
 
-/// Starts a thread that returns freed memory whenever memory is short or requests were refused. The thread exits after the member is dropped.
+/// Starts a thread that returns freed memory whenever memory is short or requests were refused. The thread
+/// exits after the member is dropped.
 ///
 /// # Errors
 /// The thread cannot be started.
@@ -93,7 +97,8 @@ fn return_freed_memory() -> Result<(), Errno> {
     platform::lock_memory()
 }
 
-/// Reuses all freed memory for blocks of `size` bytes, and frees the blocks again. The allocator attempts to return a page only once after it was freed, and the earlier attempt has failed because of the lock.
+/// Reuses all freed memory for blocks of `size` bytes, and frees the blocks again. The allocator attempts to
+/// return a page only once after it was freed, and the earlier attempt has failed because of the lock.
 fn free_again(size: usize) {
     let Some(before) = anonymous_bytes() else { return };
     let mut blocks = Vec::new();
@@ -109,7 +114,8 @@ fn untouched(size: usize) -> Vec<u8> {
     black_box(Vec::with_capacity(size))
 }
 
-/// True if the capabilities of this process are limited to a user namespace, as in a rootless container. `RLIMIT_MEMLOCK` then applies despite `CAP_IPC_LOCK`.
+/// True if the capabilities of this process are limited to a user namespace, as in a rootless container.
+/// `RLIMIT_MEMLOCK` then applies despite `CAP_IPC_LOCK`.
 fn is_in_user_namespace() -> bool {
     const WHOLE: [&str; 3] = ["0", "0", "4294967295"];
     std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.split_whitespace().eq(WHOLE))

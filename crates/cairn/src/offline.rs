@@ -1,9 +1,10 @@
 //! Work on the files of a stopped member: restore and inspect a backup, defragment a store, hash its history.
 //!
-//! **Problem.** An operator restores a cluster rarely, in a hurry, and often from the only remaining file. A restore must therefore never leave a partial data directory, or a member that fails at its start.
+//! **Problem.** An operator restores a cluster rarely, in a hurry, and often from the only remaining file. A
+//! restore must therefore never leave a partial data directory, or a member that fails at its start.
 //!
-//! **Idea.** No member exists before all checks have passed. A restore builds the member beside its destination, opens it as a start would,
-//! and renames it: see [`restore`]. Its source is one of these:
+//! **Idea.** No member exists before all checks have passed. A restore builds the member beside its
+//! destination, opens it as a start would, and renames it: see [`restore`]. Its source is one of these:
 //!
 //! | source | ends in a SHA-256 | verification |
 //! |---|---|---|

@@ -1,12 +1,14 @@
 //! The limit of open files, and how many of them may be connections.
 //!
-//! If clients could use all file descriptors, the WAL could not open its next segment, and the member would stop.
+//! If clients could use all file descriptors, the WAL could not open its next segment, and the member would
+//! stop.
 
 use admission::{Machine, MemoryLimit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tls::ConnectionLimit;
 
-/// The file descriptors that are reserved for connections from other members. That is six for each of eight peers, plus a margin, since a broken connection may still be open when its replacement arrives.
+/// The file descriptors that are reserved for connections from other members. That is six for each of eight
+/// peers, plus a margin, since a broken connection may still be open when its replacement arrives.
 const FOR_PEERS: usize = 64;
 
 /// The limits of connections.
@@ -17,7 +19,8 @@ pub(crate) struct Limits {
     pub(crate) peers: ConnectionLimit,
 }
 
-/// Detects the resources that this process may use. Raises the limit of open files to the maximum first, as every Go program does.
+/// Detects the resources that this process may use. Raises the limit of open files to the maximum first, as
+/// every Go program does.
 pub(crate) fn machine(memory: MemoryLimit) -> Machine {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If that fails, the limit stays as it is.

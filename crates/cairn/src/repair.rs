@@ -1,4 +1,5 @@
-//! The process's part of `--auto-repair`: a damaged member restarts its own process ([`server::repair_after`]), and then requests a fresh copy of the data from its cluster.
+//! The process's part of `--auto-repair`: a damaged member restarts its own process
+//! ([`server::repair_after`]), and then requests a fresh copy of the data from its cluster.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -19,7 +20,8 @@ use crate::logging;
 /// The variable that is set if standard input has the [`PIPES`] of the previous process.
 const PIPES_ON_STDIN: &str = "CAIRN_PIPES_ON_STDIN";
 
-/// The contents of pipes from which settings were read, as in `--cluster-secret-file=<(...)`. A pipe can be read only once.
+/// The contents of pipes from which settings were read, as in `--cluster-secret-file=<(...)`. A pipe can be
+/// read only once.
 static PIPES: LazyLock<Mutex<BTreeMap<PathBuf, Vec<u8>>>> = LazyLock::new(|| {
     let inherited = std::env::var_os(PIPES_ON_STDIN).and_then(|_| serde_json::from_reader(io::stdin()).ok());
     Mutex::new(inherited.unwrap_or_default())
@@ -38,7 +40,9 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Requests the repair from the cluster, and moves the data aside if it is granted. Returns the cluster to join, or `None` if the repair is blocked. The client ports are closed meanwhile, so that clients use other members.
+/// Requests the repair from the cluster, and moves the data aside if it is granted. Returns the cluster to
+/// join, or `None` if the repair is blocked. The client ports are closed meanwhile, so that clients use other
+/// members.
 ///
 /// # Errors
 /// The member was removed permanently, the data cannot be moved aside, or a signal has arrived.
@@ -50,7 +54,8 @@ pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<Ini
     wait(server::rejoin(member, peer))?.map_err(|error| error.to_string())
 }
 
-/// Replaces this process with a new one that has the same arguments and the same PID. No damaged state in memory survives, and no service manager has to restart the process.
+/// Replaces this process with a new one that has the same arguments and the same PID. No damaged state in
+/// memory survives, and no service manager has to restart the process.
 pub(crate) fn restart_process() -> ExitCode {
     drop(logging::Finish);
     let error = match restart_command() {
@@ -72,7 +77,8 @@ fn restart_command() -> io::Result<Command> {
     command.arg0(arguments.next().unwrap_or_default()).args(arguments);
     let pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
     if !pipes.is_empty() {
-        // A socket keeps secrets off the disk and out of the environment. Nothing reads it yet, so a write must not block.
+        // A socket keeps secrets off the disk and out of the environment. Nothing reads it yet, so a write
+        // must not block.
         let (mut ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         ours.write_all(&serde_json::to_vec(&*pipes)?)?;
@@ -81,7 +87,8 @@ fn restart_command() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Restores the name of a restarted process, by which `ps` and `pgrep` find it. Linux has named the process `exe`, after `/proc/self/exe`.
+/// Restores the name of a restarted process, by which `ps` and `pgrep` find it. Linux has named the process
+/// `exe`, after `/proc/self/exe`.
 pub(crate) fn restore_process_name() {
     let is_renamed = std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n");
     let called = std::env::args_os().next().map(PathBuf::from).filter(|_| is_renamed);

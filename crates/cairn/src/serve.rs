@@ -20,16 +20,19 @@ use crate::logging;
 use crate::memory;
 use crate::{core_files, repair, systemd};
 
-/// How long an orderly stop may take. Then the process exits anyway: acknowledged writes are in the WAL already.
+/// How long an orderly stop may take. Then the process exits anyway: acknowledged writes are in the WAL
+/// already.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a member runs after its removal from the cluster, so that it can respond to the request and, as leader, inform the other members. etcd uses the same delay.
+/// How long a member runs after its removal from the cluster, so that it can respond to the request and, as
+/// leader, inform the other members. etcd uses the same delay.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
 /// See [`server::Config::lone_start_delay`]. Peers dial every 100 ms.
 const LONE_START_DELAY: Duration = Duration::from_millis(250);
 
-/// Runs a member until a signal, an error or its removal from the cluster. The exit code is 0 unless it was an error.
+/// Runs a member until a signal, an error or its removal from the cluster. The exit code is 0 unless it was
+/// an error.
 pub(crate) fn serve(config: &Config) -> ExitCode {
     core_files::forbid();
     repair::restore_process_name();
@@ -83,11 +86,13 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         memory::lock()?;
     }
     log_unused_proxies();
-    // The ports come first: a port in use is the most common mistake, and is found without touching the data directory.
+    // The ports come first: a port in use is the most common mistake, and is found without touching the data
+    // directory.
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
     member.certificates = ports.certificates.clone();
-    // An unsafe key prevents only a first start. A member with data starts and reports the key, since its cluster may need its vote.
+    // An unsafe key prevents only a first start. A member with data starts and reports the key, since its
+    // cluster may need its vote.
     if let Some(why) = server::unsafe_keys(&member).pop_first().filter(|_| config.is_vacant) {
         return Err(why.into());
     }
@@ -95,7 +100,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let role =
         server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;
     if matches!(role, Role::Member(Some(_))) {
-        // The member is a promoted replica. Other machines must be able to join it even after --replica-of is removed.
+        // The member is a promoted replica. Other machines must be able to join it even after --replica-of is
+        // removed.
         member.duties.auto_promote |= !config.is_auto_promote_given;
         member.duties.auto_replace |= !config.is_auto_replace_given;
     }
@@ -194,7 +200,8 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
             name: member_name(config),
             peer_urls: url::strings(&config.advertise_peer_urls),
             client_urls: url::strings(&config.advertise_client_urls),
-            // With the default peer URL, any other member would be on the same machine, so the start need not wait for peers.
+            // With the default peer URL, any other member would be on the same machine, so the start need not
+            // wait for peers.
             lone_start_delay: match url::strings(&config.advertise_peer_urls) == ["http://localhost:2380"] {
                 true => Duration::ZERO,
                 false => LONE_START_DELAY,
@@ -213,7 +220,8 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
     })
 }
 
-/// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the host name.
+/// `--name`. With `--join` or `--replica-of`, where all machines share a command line, the default is the
+/// host name.
 fn member_name(config: &Config) -> String {
     let is_default = flags::find("name").is_some_and(|flag| flag.default == config.member.duties.name);
     let machine = (is_default && (config.join.is_on() || !config.member.replica_of.is_empty()))
@@ -306,7 +314,8 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             "the member did not stop in time; skipping the rest of the graceful shutdown"
         ),
     }
-    // A restart for a change of role is skipped if a signal has arrived meanwhile. The next start then finishes the change.
+    // A restart for a change of role is skipped if a signal has arrived meanwhile. The next start then
+    // finishes the change.
     let is_signalled = async {
         tokio::select! {
             biased;

@@ -1,10 +1,11 @@
 //! Notifies the service manager: systemd's `Type=notify`.
 //!
-//! `NOTIFY_SOCKET` names a datagram socket, as a path or, after an `@`, in Linux's abstract namespace. `WATCHDOG=1`
-//! is never sent: it would show that the sending thread runs, not that clients are served. `/livez` and `/readyz`
-//! show that.
+//! `NOTIFY_SOCKET` names a datagram socket, as a path or, after an `@`, in Linux's abstract namespace.
+//! `WATCHDOG=1` is never sent: it would show that the sending thread runs, not that clients are served.
+//! `/livez` and `/readyz` show that.
 //!
-//! The protocol is a single datagram, so no library is used. `sd-notify` would block for ever if the manager does not read.
+//! The protocol is a single datagram, so no library is used. `sd-notify` would block for ever if the manager
+//! does not read.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -18,10 +19,12 @@ use std::time::Duration;
 /// The timeout of a send, in case the manager does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether readiness was reported. The lock is held while a wait is reported, so that no such report follows `READY=1`.
+/// Whether readiness was reported. The lock is held while a wait is reported, so that no such report follows
+/// `READY=1`.
 static IS_READY: Mutex<bool> = Mutex::new(false);
 
-/// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so the send has a very short timeout.
+/// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so the send has a
+/// very short timeout.
 pub(crate) fn waiting(reason: &str) {
     let is_ready = IS_READY.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|_| !*is_ready) {

@@ -1,4 +1,5 @@
-//! Runs the commands of `cairn`, and defines those that need no cluster: etcdutl's, backups, shell completion and the man page.
+//! Runs the commands of `cairn`, and defines those that need no cluster: etcdutl's, backups, shell completion
+//! and the man page.
 //!
 //! `offline` does the work on files. This module parses arguments and prints results.
 
@@ -38,7 +39,8 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
             eprintln!("--{} has no effect, since this command works on a file.", flag.name);
         }
     }
-    // etcdutl and etcdctl each have a `defrag`, and `cairn defrag` is etcdutl's. Without --data-dir, the operator probably meant etcdctl's.
+    // etcdutl and etcdctl each have a `defrag`, and `cairn defrag` is etcdutl's. Without --data-dir, the
+    // operator probably meant etcdctl's.
     let is_online =
         root.name() == "cairn" && line[0] == "defrag" && !line.iter().any(|word| word.starts_with("--data"));
     let hint = if is_online { "\nTo defragment a running member, use `cairn ctl defrag`." } else { "" };
@@ -46,7 +48,8 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
         .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
 }
 
-/// Explains why the server has refused its arguments. If they look like a mistyped command, this suggests a command. Otherwise it calls `as_server`, which prints the server's own reason.
+/// Explains why the server has refused its arguments. If they look like a mistyped command, this suggests a
+/// command. Otherwise it calls `as_server`, which prints the server's own reason.
 pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
     let is_etcd = line.program == Program::Etcd;
     let line = line.arguments();

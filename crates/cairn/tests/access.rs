@@ -1,7 +1,7 @@
 //! What the client port would refuse a caller, no route that Cairn has added gives that caller.
 //!
-//! Every route of [`api::access`] is called on real members, under all settings and by all callers. What each should get is written
-//! down here by path, so a route that is missing here fails.
+//! Every route of [`api::access`] is called on real members, under all settings and by all callers. What each
+//! should get is written down here by path, so a route that is missing here fails.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -22,7 +22,8 @@ use crate::starts::CAIRN;
 const SECRET: &str = "the-secret-of-our-members";
 const OPTIONAL_SECRET: &str = "the-secret-of-our-members,unsigned";
 
-/// The holders of certificates: their names, whether they are valid for servers, and whether they name a host.
+/// The holders of certificates: their names, whether they are valid for servers, and whether they name a
+/// host.
 const HOLDERS: [(&str, bool, bool); 4] =
     [("machine", true, true), ("ann", false, false), ("hostless", true, false), ("serverless", false, true)];
 
@@ -220,7 +221,8 @@ impl Cluster {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// A function that sends one caller's requests to a port. It returns the status, which is 0 without a response, and the body.
+    /// A function that sends one caller's requests to a port. It returns the status, which is 0 without a
+    /// response, and the body.
     fn client(&self, kind: Kind, caller: Caller) -> impl Fn(&str, Option<Value>) -> (u16, String) + use<> {
         let side = if kind == Kind::Peer { "peers" } else { "clients" };
         let file = |end| Some(self.dir.path().join(format!("{side}-{}.{end}", caller.certificate?)));
@@ -229,7 +231,8 @@ impl Cluster {
             cert_file: file("crt"),
             key_file: file("key"),
             trusted_ca_file,
-            // Each refusal costs a handshake, and the post-quantum one of TLS 1.3 is slow without optimization.
+            // Each refusal costs a handshake, and the post-quantum one of TLS 1.3 is slow without
+            // optimization.
             versions: tls::Versions { min: tls::Version::Tls12, max: tls::Version::Tls12 },
             ..Default::default()
         };
@@ -342,7 +345,8 @@ fn logs(process: &Process, words: &str) -> String {
     find().unwrap_or_else(|| panic!("{words:?} is not in {}", process.log_tail()))
 }
 
-/// Calls a route with a request that changes nothing. A complaint of its handler about that request counts as served.
+/// Calls a route with a request that changes nothing. A complaint of its handler about that request counts as
+/// served.
 fn call(send: &impl Fn(&str, Option<Value>) -> (u16, String), path: &str) -> (Outcome, String) {
     let is_rpc = ["/v3/", "/v3beta/", "/console/api/"].contains(&path);
     let (status, body) = match path {

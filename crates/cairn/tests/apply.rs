@@ -6,7 +6,8 @@ use crate::init::Operator;
 
 /// Derives all files, and stops before it contacts anything, since there is no `ssh`.
 const APPLY: &str = "PATH=/nonexistent; ! cairn apply --yes 2>&1";
-/// A file that is replaced gets another inode. Each has its own `ls`, which would otherwise pad the numbers to the longest.
+/// A file that is replaced gets another inode. Each has its own `ls`, which would otherwise pad the numbers
+/// to the longest.
 const FILES: &str = "find cairn-cluster -type f -exec ls -i {} ';' -exec cksum {} + | grep -v 'prometheus\\|client.env' | sort";
 
 #[test]
@@ -72,7 +73,8 @@ fn a_machine_that_apply_has_revoked_can_be_listed_again_unless_the_operator_has_
     }
 }
 
-/// The real `ssh` reads its options and connects to nothing. Under another name, `RemoteCommand` is as unknown to it as to OpenSSH 7.4.
+/// The real `ssh` reads its options and connects to nothing. Under another name, `RemoteCommand` is as
+/// unknown to it as to OpenSSH 7.4.
 #[test]
 #[ignore = "needs ssh"]
 fn the_options_of_ssh_suit_openssh_7_4_and_keep_what_the_user_ignores() {

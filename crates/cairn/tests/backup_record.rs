@@ -1,4 +1,5 @@
-//! A cluster knows where its backups are and how they are protected, also after a restart, a restore or a promotion.
+//! A cluster knows where its backups are and how they are protected, also after a restart, a restore or a
+//! promotion.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;

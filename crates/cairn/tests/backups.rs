@@ -1,4 +1,5 @@
-//! The commands for scheduled backups, on a copy of a fixture: two full backups, of revisions 2 and 3, and increments up to revision 4.
+//! The commands for scheduled backups, on a copy of a fixture: two full backups, of revisions 2 and 3, and
+//! increments up to revision 4.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -39,7 +40,8 @@ impl Backups {
         command
     }
 
-    /// Starts a command that copies a backup, and then blocks because the returned socket for its output is full.
+    /// Starts a command that copies a backup, and then blocks because the returned socket for its output is
+    /// full.
     fn blocked(&self, setup: &str, arguments: &[&str]) -> (Child, UnixStream) {
         let (mut full, unread) = UnixStream::pair().unwrap();
         full.set_nonblocking(true).unwrap();

@@ -288,8 +288,8 @@ impl Drop for Member {
     }
 }
 
-/// The service manager gets a message when clients are served and when the member stops. The log is in a rotating
-/// file.
+/// The service manager gets a message when clients are served and when the member stops. The log is in a
+/// rotating file.
 #[test]
 fn a_service_manager_is_notified_of_start_and_stop() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! `cairn dev`: its life cycle, and its controls. Each effect is checked at once, without waiting or retrying.
+//! `cairn dev`: its life cycle, and its controls. Each effect is checked at once, without waiting or
+//! retrying.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -123,7 +124,8 @@ fn it_cleans_up_when_its_parent_dies() {
 #[cfg(target_os = "linux")]
 #[test]
 fn it_exits_if_its_parent_has_died_before_it_starts() {
-    // The background job starts Cairn when the shell is gone. The shell leads a session, so another one adopts the job.
+    // The background job starts Cairn when the shell is gone. The shell leads a session, so another one
+    // adopts the job.
     let script = "(while kill -0 $$ 2> /dev/null; do :; done; exec \"$0\" dev) &";
     let mut command = Command::new("setsid");
     let mut shell = command.args(["sh", "-c", script, CAIRN]).stdout(Stdio::piped()).spawn().unwrap();

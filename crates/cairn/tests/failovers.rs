@@ -88,7 +88,8 @@ fn a_copy_stops_no_cluster_even_if_that_was_down() {
     assert_says(&member, "ctl put key production", "OK");
 }
 
-/// One member runs the last release if `CAIRN_RELEASED_BIN` names it, since the fence is an entry that it knows.
+/// One member runs the last release if `CAIRN_RELEASED_BIN` names it, since the fence is an entry that it
+/// knows.
 #[test]
 fn a_failover_fences_a_cluster_that_is_serving() {
     let released = std::env::var_os("CAIRN_RELEASED_BIN").unwrap_or_else(|| CAIRN.into());

@@ -1,4 +1,5 @@
-//! What the binary does: its output and exit codes, work on files of stopped members, and what earlier releases did.
+//! What the binary does: its output and exit codes, work on files of stopped members, and what earlier
+//! releases did.
 
 mod access;
 mod apply;

@@ -1,4 +1,5 @@
-//! The manual's commands on unusual machines. Each test is a shell script with mounts, a network and processes of its own.
+//! The manual's commands on unusual machines. Each test is a shell script with mounts, a network and
+//! processes of its own.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! Only the crate `tty` prints, and quotes for shells. `tests/processes/cluster/terminal.rs` checks what a terminal then gets.
+//! Only the crate `tty` prints, and quotes for shells. `tests/processes/cluster/terminal.rs` checks what a
+//! terminal then gets.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};

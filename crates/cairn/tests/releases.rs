@@ -6,7 +6,8 @@
 //! CAIRN=/path/to/its/cairn RELEASE=0.8.0 cargo test --workspace --test binary -- --ignored releases::record
 //! ```
 //!
-//! That of 0.8.0 also has further command lines, keys and fields of that release, which the command does not try.
+//! That of 0.8.0 also has further command lines, keys and fields of that release, which the command does not
+//! try.
 //!
 //! | line | what it says |
 //! |---|---|
@@ -104,7 +105,8 @@ const CALLS: [(&str, &str); 27] = [
 const PAGES: [&str; 8] =
     ["/version", "/health", "/livez", "/readyz", "/metrics", "/debug/vars", "/v2/keys", "/debug/pprof/"];
 
-/// A binary, and ports in use: a start there ends before anything is written, but after all settings are read.
+/// A binary, and ports in use: a start there ends before anything is written, but after all settings are
+/// read.
 struct Release {
     binary: PathBuf,
     taken: [TcpListener; 2],
@@ -182,7 +184,8 @@ impl Release {
         if is_taken && !passed_over.iter().any(|words| log.contains(words)) { Ok(()) } else { Err(log) }
     }
 
-    /// Those of `settings` that are not taken. They are given together first, since each start takes a moment.
+    /// Those of `settings` that are not taken. They are given together first, since each start takes a
+    /// moment.
     fn refused<'a>(&self, kind: &str, settings: &[&'a str]) -> Vec<&'a str> {
         match settings {
             [] => Vec::new(),

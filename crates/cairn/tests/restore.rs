@@ -214,7 +214,8 @@ fn raised_revisions_make_older_ones_unreadable() {
     assert_eq!(keys(&shared, 0).unwrap(), [named("a", 2), named("b", 4)]);
 }
 
-/// The fixture is the file `member/origin` of this restore. Members that different releases have restored compare its digest.
+/// The fixture is the file `member/origin` of this restore. Members that different releases have restored
+/// compare its digest.
 #[test]
 fn a_stored_origin_is_read_and_equals_that_of_a_new_restore() {
     let backup = Backup::new();

@@ -1,7 +1,8 @@
 //! Data that any release has stored opens whole.
 //!
-//! `stored/` has an archive for each release, which `scripts/dev/freeze` has written with its binary. `stored/cases.txt` says how
-//! to open each part of it. `report.json` in the archive has what the release itself returned after the same steps.
+//! `stored/` has an archive for each release, which `scripts/dev/freeze` has written with its binary.
+//! `stored/cases.txt` says how to open each part of it. `report.json` in the archive has what the release
+//! itself returned after the same steps.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! A directory whose supervisor would delete it, or fail on it, is converted only with the operator's consent.
+//! A directory whose supervisor would delete it, or fail on it, is converted only with the operator's
+//! consent.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;

@@ -179,7 +179,8 @@ fn copy_of(original: &Machine) -> Machine {
     copy
 }
 
-/// Forces an old copy of the first machine beside its running cluster, which has overwritten and compacted the key.
+/// Forces an old copy of the first machine beside its running cluster, which has overwritten and compacted
+/// the key.
 fn an_old_copy_keeps_its_history<const N: usize>() {
     let folder = tempfile::tempdir().unwrap();
     let line = format!("$0 $@ {}", backup_flag(&folder));

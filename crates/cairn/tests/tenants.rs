@@ -71,7 +71,8 @@ impl Desk {
         })
     }
 
-    /// Runs a line, and kills it instead of passing on the response to its write number `last`. False if it has fewer writes.
+    /// Runs a line, and kills it instead of passing on the response to its write number `last`. False if it
+    /// has fewer writes.
     fn interrupt(&self, line: &str, last: usize) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let front = listener.local_addr().unwrap();

@@ -114,8 +114,8 @@ fn packages_are_fully_optimised() {
     assert_eq!(table("[profile.release.package]").find(|line| !line.ends_with(".opt-level = 3")), None);
 }
 
-/// `cargo install --git` reads every manifest outside of hidden folders, and refuses to choose among packages with
-/// binaries.
+/// `cargo install --git` reads every manifest outside of hidden folders, and refuses to choose among packages
+/// with binaries.
 #[test]
 fn the_repository_has_one_package_to_install() {
     let top = top();

@@ -1,8 +1,9 @@
 //! Starts a throwaway etcd-compatible cluster for a test, and injects faults into it.
 //!
-//! [`Cluster::start`] runs `cairn dev`. The binary is the one in `CAIRN_BIN`, or else `cairn` in `PATH`. The cluster stops
-//! when it is dropped or the test process dies. A *control* is a request that injects or ends a fault. Every control returns when its effect is visible, so a test never sleeps.
-//! The calls block, and need no async runtime.
+//! [`Cluster::start`] runs `cairn dev`. The binary is the one in `CAIRN_BIN`, or else `cairn` in `PATH`. The
+//! cluster stops when it is dropped or the test process dies. A *control* is a request that injects or ends a
+//! fault. Every control returns when its effect is visible, so a test never sleeps. The calls block, and need
+//! no async runtime.
 //!
 //! `tests/lock.rs` is an example. The folders `go` and `python` have the same wrapper for those languages.
 
@@ -15,7 +16,8 @@ use std::{env, fmt};
 
 use serde::Deserialize;
 
-/// The timeout for a response. It is longer than the cluster's own timeout for a control, so that the cluster's error arrives first.
+/// The timeout for a response. It is longer than the cluster's own timeout for a control, so that the
+/// cluster's error arrives first.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The state of a cluster, and what the last control has done.
@@ -122,7 +124,8 @@ impl Cluster {
         Self::start_on_port(members, 0)
     }
 
-    /// Starts a cluster with this client port for the first member, and the next ports for the others. The port 0 selects free ports.
+    /// Starts a cluster with this client port for the first member, and the next ports for the others. The
+    /// port 0 selects free ports.
     pub fn start_on_port(members: usize, port: u16) -> Result<Self, Error> {
         let binary = env::var_os("CAIRN_BIN").filter(|path| !path.is_empty());
         Self::start_binary_on_port(binary.unwrap_or_else(|| "cairn".into()), members, port)
@@ -170,7 +173,8 @@ impl Cluster {
         self.control("advance", &[("by", &format!("{}ns", by.as_nanos()))])
     }
 
-    /// Expires the lease of a key, or of the holder of the lock or election with this name. Other leases stay.
+    /// Expires the lease of a key, or of the holder of the lock or election with this name. Other leases
+    /// stay.
     pub fn expire(&self, key: &str) -> Result<Status, Error> {
         self.control("expire", &[("key", key)])
     }

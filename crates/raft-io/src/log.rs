@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// The durable state of a member, in the file `log` of its directory.
 ///
-/// After an error the process must exit: the write may or may not be on the disk, and a second attempt may report success without having written anything. So all calls after an error fail, too.
+/// After an error the process must exit: the write may or may not be on the disk, and a second attempt may
+/// report success without having written anything. So all calls after an error fail, too.
 #[derive(Debug)]
 pub struct Log {
     path: PathBuf,
@@ -19,8 +20,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// Opens the log in `directory`, and creates both if they do not exist. Also returns what is there, with which
-    /// [`raft::Raft::start`] begins.
+    /// Opens the log in `directory`, and creates both if they do not exist. Also returns what is there, with
+    /// which [`raft::Raft::start`] begins.
     ///
     /// # Errors
     /// If another process uses the directory, or if the file is damaged before its last write.
@@ -59,13 +60,14 @@ impl Log {
         })
     }
 
-    /// The number of entries in the file. When there are many, save the state of the state machine with [`Log::compact`].
+    /// The number of entries in the file. When there are many, save the state of the state machine with
+    /// [`Log::compact`].
     pub fn entries(&self) -> usize {
         self.entries
     }
 
-    /// Replaces the log up to a snapshot, which [`raft::Raft::snapshot`] makes. After a crash there is either the old file
-    /// or the new one.
+    /// Replaces the log up to a snapshot, which [`raft::Raft::snapshot`] makes. After a crash there is either
+    /// the old file or the new one.
     ///
     /// # Errors
     /// As [`Log::write`].

@@ -66,7 +66,8 @@ pub enum Event {
     Stranger(Stranger),
 }
 
-/// A process that does not belong to this cluster: it was started with other initial members, or at the address of another member.
+/// A process that does not belong to this cluster: it was started with other initial members, or at the
+/// address of another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stranger {
     /// The ID of the process, as far as it is known.
@@ -109,7 +110,9 @@ impl Event {
 }
 
 impl Network {
-    /// Listens at `address`, and connects to the `initial_members`, which are the initial members and their addresses. All members must be given the same list, also those that join later: a process with another list is refused.
+    /// Listens at `address`, and connects to the `initial_members`, which are the initial members and their
+    /// addresses. All members must be given the same list, also those that join later: a process with another
+    /// list is refused.
     ///
     /// `on_event` is called on other threads; it is best to put the event into a channel.
     ///
@@ -138,8 +141,8 @@ impl Network {
         Ok(Network { shared })
     }
 
-    /// Sets the address of a member that joins. It is enough to call this where the change is proposed: the others learn
-    /// the address when the new member connects to them.
+    /// Sets the address of a member that joins. It is enough to call this where the change is proposed: the
+    /// others learn the address when the new member connects to them.
     pub fn add(&self, id: NodeId, address: &str) {
         self.shared.add(id, address);
     }
@@ -149,7 +152,8 @@ impl Network {
         lock(&self.shared.links).remove(&id);
     }
 
-    /// Queues messages to be sent. A message is dropped if its receiver is unknown, or if that receiver's queue is full.
+    /// Queues messages to be sent. A message is dropped if its receiver is unknown, or if that receiver's
+    /// queue is full.
     pub fn send(&self, messages: Vec<Message>) {
         let links = lock(&self.shared.links);
         for message in messages {
@@ -196,7 +200,8 @@ impl Shared {
             let snapshot = matches!(message.body, Body::Snapshot(_));
             if connection.is_none() {
                 let connected = self.connect(to, address);
-                // After a refusal the pause is longer, since the operator has to correct the configuration first.
+                // After a refusal the pause is longer, since the operator has to correct the configuration
+                // first.
                 let refused =
                     connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
                 pause = if refused { TIMEOUT } else { PAUSE };

@@ -1,5 +1,5 @@
-//! The programs that the README and the guide of `cairn-raft` show. All members are killed again and again, and nothing
-//! that was acknowledged is lost.
+//! The programs that the README and the guide of `cairn-raft` show. All members are killed again and again,
+//! and nothing that was acknowledged is lost.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -119,7 +119,8 @@ impl Cluster {
     }
 }
 
-/// Free addresses below the ephemeral ports, so that a restarted member finds its own one free. Each comes once.
+/// Free addresses below the ephemeral ports, so that a restarted member finds its own one free. Each comes
+/// once.
 fn free_addresses() -> impl Iterator<Item = String> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_mul(89);

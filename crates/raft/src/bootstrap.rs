@@ -1,15 +1,19 @@
 //! The first entries of a new cluster, and those that make a single member a cluster of its own.
 //!
-//! Both are configuration changes that are committed without a vote. All initial members of a new cluster write the same entries, so their logs agree.
+//! Both are configuration changes that are committed without a vote. All initial members of a new cluster
+//! write the same entries, so their logs agree.
 
 use std::sync::Arc;
 
 use crate::membership::{Change, ChangeKind, ConfChange, ConfChangeV2};
 use crate::types::{ConfState, Entry, EntryKind, HardState, Index, NodeId, Restored, Term};
 
-/// The first entries of a new cluster: one for each initial member, committed in term 1 before any election. `members` are their IDs, each with a context for the state machine. All of them must pass the same list in the same order; etcd orders it by ID.
+/// The first entries of a new cluster: one for each initial member, committed in term 1 before any election.
+/// `members` are their IDs, each with a context for the state machine. All of them must pass the same list in
+/// the same order; etcd orders it by ID.
 ///
-/// The entries must be on the disk before [`crate::Raft::new`] gets them: no [`crate::Persist`] will contain them, and the member could not restart. [`crate::Raft::start`] takes care of that by itself.
+/// The entries must be on the disk before [`crate::Raft::new`] gets them: no [`crate::Persist`] will contain
+/// them, and the member could not restart. [`crate::Raft::start`] takes care of that by itself.
 pub fn bootstrap(members: &[(NodeId, Arc<[u8]>)]) -> (HardState, Vec<Entry>) {
     let entries = (1..).zip(members).map(|(index, (node, context))| {
         let change = Change { kind: ChangeKind::AddNode, node: *node };
@@ -19,9 +23,13 @@ pub fn bootstrap(members: &[(NodeId, Arc<[u8]>)]) -> (HardState, Vec<Entry>) {
     (HardState { term: Term(1), vote: None, commit }, entries.collect())
 }
 
-/// An ID for the cluster with these initial members, computed from the entries that [`bootstrap`] returns for them.
+/// An ID for the cluster with these initial members, computed from the entries that [`bootstrap`] returns for
+/// them.
 ///
-/// A member that was started with another list has created a cluster of its own, and must not be added to this one: both would continue, with different data. So let all members compute this ID from the same list, also those that join later. Send it with each message or at the beginning of each connection, and refuse members with another ID.
+/// A member that was started with another list has created a cluster of its own, and must not be added to
+/// this one: both would continue, with different data. So let all members compute this ID from the same list,
+/// also those that join later. Send it with each message or at the beginning of each connection, and refuse
+/// members with another ID.
 pub fn cluster_id(initial_members: &[(NodeId, Arc<[u8]>)]) -> u64 {
     let (_, entries) = bootstrap(initial_members);
     let bytes = entries.iter().flat_map(|entry| entry.encode());
@@ -29,12 +37,12 @@ pub fn cluster_id(initial_members: &[(NodeId, Arc<[u8]>)]) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Makes `me` the only member of its cluster, as etcd's `--force-new-cluster` does. Drops all entries that are not
-/// committed, and appends, as committed, changes that make `me` a voter if it is none, and remove all other members.
-/// `context` is for the state machine, and is used only if `me` has to be added.
+/// Makes `me` the only member of its cluster, as etcd's `--force-new-cluster` does. Drops all entries that
+/// are not committed, and appends, as committed, changes that make `me` a voter if it is none, and remove all
+/// other members. `context` is for the state machine, and is used only if `me` has to be added.
 ///
-/// Returns the new entries. They must be durable, together with the new hard state in `restored`, before the member
-/// starts. `restored.snapshot.conf_state` is the configuration at `restored.applied`, as always.
+/// Returns the new entries. They must be durable, together with the new hard state in `restored`, before the
+/// member starts. `restored.snapshot.conf_state` is the configuration at `restored.applied`, as always.
 ///
 /// Entries that only other members have are lost. Use it only when those members are lost themselves.
 pub fn force_new_cluster(me: NodeId, context: &Arc<[u8]>, restored: &mut Restored) -> Vec<Entry> {

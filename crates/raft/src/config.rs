@@ -8,30 +8,35 @@ use std::hash::{BuildHasher as _, RandomState};
 pub struct Config {
     /// This member.
     pub id: NodeId,
-    /// The election timeout. A follower without contact to a leader campaigns after a random time between this many ticks and twice as many.
+    /// The election timeout. A follower without contact to a leader campaigns after a random time between
+    /// this many ticks and twice as many.
     pub election_ticks: u64,
     /// The ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u64,
-    /// PreVote: a candidate asks whether it could win before it raises the term, so that a member that was cut off does
-    /// not depose the leader when it returns (thesis §9.6).
+    /// PreVote: a candidate asks whether it could win before it raises the term, so that a member that was
+    /// cut off does not depose the leader when it returns (thesis §9.6).
     pub pre_vote: bool,
-    /// CheckQuorum: a leader without responses from a quorum for an election timeout steps down, and a member that has had contact to a leader within one refuses to vote (thesis §6.2, §4.2.3).
+    /// CheckQuorum: a leader without responses from a quorum for an election timeout steps down, and a member
+    /// that has had contact to a leader within one refuses to vote (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
-    /// A member without any entry is sent a snapshot, even if the leader has the whole log. Such a member joins an
-    /// existing cluster, since the members that bootstrap one have the first entries from the start; and those entries
-    /// may be of an older version that it cannot apply.
+    /// A member without any entry is sent a snapshot, even if the leader has the whole log. Such a member
+    /// joins an existing cluster, since the members that bootstrap one have the first entries from the start;
+    /// and those entries may be of an older version that it cannot apply.
     pub snapshot_for_joiners: bool,
-    /// Every member starts with the first configuration in [`crate::Restored`], at index 0, and no entry contains it.
-    /// For tests and simulations. Without this, a start with voters at index 0 is refused, since a member that joins
-    /// with them could elect itself.
+    /// Every member starts with the first configuration in [`crate::Restored`], at index 0, and no entry
+    /// contains it. For tests and simulations. Without this, a start with voters at index 0 is refused, since
+    /// a member that joins with them could elect itself.
     pub static_bootstrap: bool,
-    /// The seed of all random numbers. Every start of every member needs another one: besides randomizing election timeouts, it distinguishes the reads that this process forwards from those of the previous process.
+    /// The seed of all random numbers. Every start of every member needs another one: besides randomizing
+    /// election timeouts, it distinguishes the reads that this process forwards from those of the previous
+    /// process.
     pub seed: u64,
     /// The limits on memory and message sizes.
     pub limits: Limits,
 }
 
-/// Limits on what is held in memory or sent, in bytes as counted by [`crate::Entry::size`] unless said otherwise.
+/// Limits on what is held in memory or sent, in bytes as counted by [`crate::Entry::size`] unless said
+/// otherwise.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Entries in one append.
@@ -52,25 +57,29 @@ pub struct Limits {
     pub catch_up_bytes: usize,
     /// Reads that wait for a read index, by number.
     pub reads: usize,
-    /// The most learners that a configuration may have after a change. The leader checks this before the change enters its log. No member checks it when the change is applied, since members with different limits must still reach the same configuration.
+    /// The most learners that a configuration may have after a change. The leader checks this before the
+    /// change enters its log. No member checks it when the change is applied, since members with different
+    /// limits must still reach the same configuration.
     pub learners: usize,
-    /// A snapshot without a report or an acknowledgement for this many ticks counts as lost, and is sent again.
+    /// A snapshot without a report or an acknowledgement for this many ticks counts as lost, and is sent
+    /// again.
     pub snapshot_ticks: u64,
 }
 
 impl Config {
     /// The settings of a member in production: those of [`Config::new`], with a seed that is drawn at random.
     ///
-    /// Call [`crate::Raft::tick`] every 100 milliseconds, or ten times as often if all members are in one building. An
-    /// election timeout of ten ticks must be several times as long as a message takes there and back, with a write to
-    /// the disk.
+    /// Call [`crate::Raft::tick`] every 100 milliseconds, or ten times as often if all members are in one
+    /// building. An election timeout of ten ticks must be several times as long as a message takes there and
+    /// back, with a write to the disk.
     pub fn member(id: NodeId) -> Config {
         // The standard library's only source of random numbers.
         Config::new(id, RandomState::new().hash_one(id))
     }
 
-    /// etcd's defaults: ten ticks to an election, a heartbeat every tick. The same seed leads to the same run, which
-    /// simulators want; a member in production needs another one at each start, and so begins with [`Config::member`].
+    /// etcd's defaults: ten ticks to an election, a heartbeat every tick. The same seed leads to the same
+    /// run, which simulators want; a member in production needs another one at each start, and so begins with
+    /// [`Config::member`].
     pub fn new(id: NodeId, seed: u64) -> Config {
         Config {
             id,

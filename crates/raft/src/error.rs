@@ -26,7 +26,8 @@ pub enum Error {
         /// The index of that entry.
         index: Index,
     },
-    /// The log ends before the last entry that is known to be committed or applied: the disk was lost or rolled back.
+    /// The log ends before the last entry that is known to be committed or applied: the disk was lost or
+    /// rolled back.
     LogTooShort {
         /// The last index of the log.
         last: Index,

@@ -1,9 +1,12 @@
 //! Detects logs that differ although their terms match.
 //!
-//! Raft assumes that two entries with the same index and term are equal. That fails if a term had two leaders, which happens when a member whose disk was rolled back votes in it a second time. So a member can keep a [`History`]: for each recent term, the index at which it begins and a digest of its first entry with data. In a correct cluster these are the same in all logs that have them.
+//! Raft assumes that two entries with the same index and term are equal. That fails if a term had two
+//! leaders, which happens when a member whose disk was rolled back votes in it a second time. So a member can
+//! keep a [`History`]: for each recent term, the index at which it begins and a digest of its first entry
+//! with data. In a correct cluster these are the same in all logs that have them.
 //!
-//! The leader appends its history to the context of its heartbeats, until the follower has echoed the current version.
-//! A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd echoes
+//! The leader appends its history to the context of its heartbeats, until the follower has echoed the current
+//! version. A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd echoes
 //! the context unread.
 
 use crate::types::{Entry, Index, Term};
@@ -15,7 +18,8 @@ const MAX_RUNS: usize = 30;
 /// A summary of the last terms of a log: see [`crate::Raft::compare_logs`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// One run per term, oldest first. The first run may have begun before its recorded index, so it is not sent.
+    /// One run per term, oldest first. The first run may have begun before its recorded index, so it is not
+    /// sent.
     runs: VecDeque<Run>,
     last: Index,
     /// Grows with each change of `runs`.
@@ -87,7 +91,8 @@ impl History {
     pub(crate) fn end_at(&mut self, index: Index, term: Term) {
         self.truncate(index.next());
         let has_entry = self.last == index && self.runs.back().is_some_and(|run| run.term == term);
-        // At index 0 nothing is recorded: each initial member writes the first entries itself, so they need not be equal.
+        // At index 0 nothing is recorded: each initial member writes the first entries itself, so they need
+        // not be equal.
         if !has_entry && index > Index(0) {
             self.restore(index, term);
         }
@@ -112,8 +117,9 @@ impl History {
         (echoed != self.version).then(|| Terms { version: self.version, runs: runs.collect() })
     }
 
-    /// True if the history in the context of a leader's heartbeat proves that its log differs from this one, which is
-    /// committed up to `commit`. The heartbeat may be old, and this log may have entries that the leader will replace.
+    /// True if the history in the context of a leader's heartbeat proves that its log differs from this one,
+    /// which is committed up to `commit`. The heartbeat may be old, and this log may have entries that the
+    /// leader will replace.
     pub(crate) fn contradicts(&self, terms: &Terms, commit: Index) -> bool {
         let Some(oldest) = self.runs.front() else { return false };
         terms.runs.iter().any(|theirs| {
@@ -156,7 +162,8 @@ mod tests {
         history(leader).terms(0).is_some_and(|terms| own.contradicts(&terms, Index(commit as u64)))
     }
 
-    /// Each term has one leader, which continues a prefix of an earlier leader's log. One member follows prefixes of them.
+    /// Each term has one leader, which continues a prefix of an earlier leader's log. One member follows
+    /// prefixes of them.
     #[test]
     fn logs_of_a_correct_cluster_never_contradict_each_other() {
         for seed in 0..100 {
@@ -193,7 +200,8 @@ mod tests {
         }
     }
 
-    /// All pairs of short logs in which term 3 had two leaders. Commands have unique IDs, so no two are equal.
+    /// All pairs of short logs in which term 3 had two leaders. Commands have unique IDs, so no two are
+    /// equal.
     #[test]
     fn two_leaders_of_a_term_are_detected_unless_one_log_is_a_prefix_of_the_other() {
         let logs = |command: &'static [u8]| {

@@ -23,20 +23,23 @@
 //! # Ok::<(), raft::Error>(())
 //! ```
 //!
-//! Begin with [`guide`], which continues this example with a disk of 40 lines, a restart, and a map on three machines. Test your own program with [`testing`]. The crate `cairn-raft-io` has a file for the log and TCP for the messages.
+//! Begin with [`guide`], which continues this example with a disk of 40 lines, a restart, and a map on three
+//! machines. Test your own program with [`testing`]. The crate `cairn-raft-io` has a file for the log and TCP
+//! for the messages.
 //!
 //! # The problem
 //!
-//! Every member of a cluster applies the same commands in the same order. Members crash and lose what was not durable.
-//! Messages are lost, delayed and reordered. Still no two members may apply different entries at the same index, no
-//! acknowledged entry may be lost, and the cluster works as long as a majority can communicate.
+//! Every member of a cluster applies the same commands in the same order. Members crash and lose what was not
+//! durable. Messages are lost, delayed and reordered. Still no two members may apply different entries at the
+//! same index, no acknowledged entry may be lost, and the cluster works as long as a majority can
+//! communicate.
 //!
 //! # The idea
 //!
-//! Each term has at most one leader, elected by a majority. Each member votes once in a term, and only for a candidate
-//! whose log is at least as complete as its own. Only the leader appends entries, and followers make their logs equal to
-//! its log. An entry is committed when it is durable on a majority *and* the leader has an entry of its own term there or
-//! after it; then every later leader has it.
+//! Each term has at most one leader, elected by a majority. Each member votes once in a term, and only for a
+//! candidate whose log is at least as complete as its own. Only the leader appends entries, and followers
+//! make their logs equal to its log. An entry is committed when it is durable on a majority *and* the leader
+//! has an entry of its own term there or after it; then every later leader has it.
 //!
 //! # A value that the caller drives
 //!
@@ -46,13 +49,14 @@
 //! | a client wants something | [`Raft::propose`], [`Raft::read_index`] |
 //! | a write is durable, entries are applied | [`Raft::persisted`], [`Raft::apply`] |
 //!
-//! After each of them, [`Raft::ready`] returns what is to be done. The crate does no I/O, reads no clock, starts no
-//! thread, and takes its random numbers from a seed: the same calls give the same results. Only [`Config::member`], which
-//! draws a seed, and [`testing`], which runs whole programs, are exceptions.
+//! After each of them, [`Raft::ready`] returns what is to be done. The crate does no I/O, reads no clock,
+//! starts no thread, and takes its random numbers from a seed: the same calls give the same results. Only
+//! [`Config::member`], which draws a seed, and [`testing`], which runs whole programs, are exceptions.
 //!
 //! # Writes that overlap
 //!
-//! A disk is slow, so only what depends on a write waits for it. Each [`Persist`] has a number, several may be under way, and [`Raft::persisted`] reports which are durable.
+//! A disk is slow, so only what depends on a write waits for it. Each [`Persist`] has a number, several may
+//! be under way, and [`Raft::persisted`] reports which are durable.
 //!
 //! | what | waits until |
 //! |---|---|
@@ -62,7 +66,8 @@
 //! | the leader counting itself | its own write is durable: a lone voter commits only durable entries |
 //! | applying an entry | it is committed, and durable here |
 //!
-//! Raft itself holds back the messages that have to wait; its code calls them *promises*. Entries of a durable write count as durable unless they were replaced meanwhile.
+//! Raft itself holds back the messages that have to wait; its code calls them *promises*. Entries of a
+//! durable write count as durable unless they were replaced meanwhile.
 //!
 //! Three members; 1 leads term 2. `x` is durable, `o` is on its way to the disk:
 //!
@@ -79,17 +84,22 @@
 //!
 //! - While its term or vote is being written, a member's election timer is paused and it grants no pre-vote.
 //! - A candidate whose timeout has expired still counts the votes of its term while it asks for pre-votes.
-//! - The timeout grows with the measured duration of the write, and doubles when votes arrive for an abandoned term.
+//! - The timeout grows with the measured duration of the write, and doubles when votes arrive for an
+//!   abandoned term.
 //!
 //! # What is left out
 //!
-//! Lease reads, which rely on the leader's clock instead of a quorum. They are right only if no clock and no process stands still for longer than assumed, if members that restart refuse to vote for an election timeout, and if no leadership was transferred in this term. Instead, all waiting reads share one round of heartbeats, a *read round*.
+//! Lease reads, which rely on the leader's clock instead of a quorum. They are right only if no clock and no
+//! process stands still for longer than assumed, if members that restart refuse to vote for an election
+//! timeout, and if no leadership was transferred in this term. Instead, all waiting reads share one round of
+//! heartbeats, a *read round*.
 //!
 //! Commands: entries are bytes, except for configuration changes, which [`membership`] decodes.
 //!
 //! # Reading the source
 //!
-//! A section number such as §5.3 refers to the Raft paper, and "thesis" to Diego Ongaro's dissertation. `planted::is` enables a deliberate bug, in test builds only.
+//! A section number such as §5.3 refers to the Raft paper, and "thesis" to Diego Ongaro's dissertation.
+//! `planted::is` enables a deliberate bug, in test builds only.
 
 mod bootstrap;
 pub mod codec;

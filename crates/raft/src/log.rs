@@ -8,13 +8,16 @@
 //!                          stable ^              ^ issued
 //! ```
 //!
-//! Entries up to `handed` were returned to the state machine. Entries up to `issued` were returned to be written, and those up to `stable` are durable.
+//! Entries up to `handed` were returned to the state machine. Entries up to `issued` were returned to be
+//! written, and those up to `stable` are durable.
 //!
-//! These invariants are asserted at every [`Log::check`]: `applied <= handed <= min(commit, stable)`, `commit <= last`, `stable <= issued <= last`, and, unless a snapshot waits to be installed, `begin <= applied`.
+//! These invariants are asserted at every [`Log::check`]: `applied <= handed <= min(commit, stable)`,
+//! `commit <= last`, `stable <= issued <= last`, and, unless a snapshot waits to be installed,
+//! `begin <= applied`.
 //!
-//! Writes are numbered, and become durable in order. `upto` of a write is the last entry that is durable with it. If
-//! entries are replaced, `upto` of every write under way falls to the entry before them. So a write that ends after its
-//! entries were replaced, even by equal ones, makes nothing durable.
+//! Writes are numbered, and become durable in order. `upto` of a write is the last entry that is durable with
+//! it. If entries are replaced, `upto` of every write under way falls to the entry before them. So a write
+//! that ends after its entries were replaced, even by equal ones, makes nothing durable.
 
 use crate::history::History;
 use crate::planted;
@@ -293,10 +296,11 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Appends a leader's entries. Does nothing unless `prev` matches. Otherwise the log then equals the leader's up to the last of these entries, whose index is returned.
+    /// Appends a leader's entries. Does nothing unless `prev` matches. Otherwise the log then equals the
+    /// leader's up to the last of these entries, whose index is returned.
     ///
-    /// Entries that match are kept, and so are those after them: the message may be old, and others may have overtaken
-    /// it (§5.3).
+    /// Entries that match are kept, and so are those after them: the message may be old, and others may have
+    /// overtaken it (§5.3).
     pub(crate) fn append(&mut self, prev: (Index, Term), entries: Vec<Entry>) -> Option<Index> {
         if !self.matches(prev.0, prev.1) {
             return None;
@@ -337,9 +341,10 @@ impl Log {
         self.writes.limit(from.prev());
     }
 
-    /// Commits all configuration changes but the last. A leader appends one only after it has applied the one before,
-    /// so a log with two of them proves that the first is committed, even if no message said so. The member must act on
-    /// that, or it might campaign with a configuration whose quorums need not overlap with the present ones.
+    /// Commits all configuration changes but the last. A leader appends one only after it has applied the one
+    /// before, so a log with two of them proves that the first is committed, even if no message said so. The
+    /// member must act on that, or it might campaign with a configuration whose quorums need not overlap with
+    /// the present ones.
     fn commit_all_but_last_conf_change(&mut self) {
         if let Some(before) = self.conf_changes.len().checked_sub(2) {
             self.commit_to(self.conf_changes[before]);
@@ -361,8 +366,8 @@ impl Log {
         true
     }
 
-    /// The last index up to `index` whose term is not above `term`, with its term if known. No entry between can match
-    /// a log that has `term` at `index`.
+    /// The last index up to `index` whose term is not above `term`, with its term if known. No entry between
+    /// can match a log that has `term` at `index`.
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> (Index, Option<Term>) {
         let mut index = index;
         while let Some(own) = self.term(index) {
@@ -413,7 +418,8 @@ impl Log {
         self.conf_changes.len() > 1 && self.conf_changes.back().is_some_and(|last| self.matches(*last, term))
     }
 
-    /// Returns the next write, with all that is new since the last one. With `must`, a new commit index is written even if nothing else is new.
+    /// Returns the next write, with all that is new since the last one. With `must`, a new commit index is
+    /// written even if nothing else is new.
     pub(crate) fn write(&mut self, hard_state: HardState, must: bool) -> Option<Persist> {
         let issued = self.writes.pending.back().map_or(self.writes.durable, |write| write.hard_state);
         assert!(hard_state.may_follow(&issued), "{hard_state:?} is written after {issued:?}");
@@ -429,8 +435,8 @@ impl Log {
             _ => None,
         };
         let must_sync = promise || !entries.is_empty() || snapshot.is_some();
-        // The commit index alone is only a hint for the next start. It is written with the next entries, or at the next
-        // tick.
+        // The commit index alone is only a hint for the next start. It is written with the next entries, or
+        // at the next tick.
         let wanted = must_sync || must && hard_state != issued;
         if !wanted {
             return None;
@@ -480,8 +486,8 @@ impl Log {
         Some(snapshot)
     }
 
-    /// The next batch to apply: committed entries that are durable here. None while more than `max_held` bytes are not
-    /// applied.
+    /// The next batch to apply: committed entries that are durable here. None while more than `max_held`
+    /// bytes are not applied.
     pub(crate) fn take_committed(&mut self, max_batch: usize, max_held: usize) -> Vec<Entry> {
         // Planted: apply-before-durable.
         let durable = if planted::is("apply-before-durable") { self.last() } else { self.writes.stable };

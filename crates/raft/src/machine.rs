@@ -13,11 +13,13 @@ use std::sync::Arc;
 impl Raft {
     /// Starts a member, for the first time or again, with what is on its disk.
     ///
-    /// `initial_members` are the initial members of the cluster. Give all members the same list at each start, also those that join later: a member that is not in it waits until it is added. The list counts only while the disk is empty.
+    /// `initial_members` are the initial members of the cluster. Give all members the same list at each
+    /// start, also those that join later: a member that is not in it waits until it is added. The list counts
+    /// only while the disk is empty.
     ///
     /// The state machine starts empty. If there is a snapshot, the first [`Raft::ready`] returns it in
-    /// [`Ready::install`](crate::Ready::install), and the entries behind it are applied again. A state machine with a disk of its own starts
-    /// with [`Raft::new`].
+    /// [`Ready::install`](crate::Ready::install), and the entries behind it are applied again. A state
+    /// machine with a disk of its own starts with [`Raft::new`].
     ///
     /// # Errors
     /// If `config` or `stored` contradicts itself.
@@ -44,8 +46,8 @@ impl Raft {
         Ok(raft)
     }
 
-    /// Applies committed entries: gives each command to `machine`, puts configuration changes in force, and reports what
-    /// is applied. Empty entries, with which leaders begin, do not reach `machine`.
+    /// Applies committed entries: gives each command to `machine`, puts configuration changes in force, and
+    /// reports what is applied. Empty entries, with which leaders begin, do not reach `machine`.
     ///
     /// Programs that apply entries on another thread, or read the context of configuration changes, call
     /// [`Raft::apply_conf_change`] and [`Raft::applied`] themselves.
@@ -62,7 +64,8 @@ impl Raft {
         }
     }
 
-    /// Makes a snapshot at the applied index. `data` is the state of the state machine, which must have applied exactly the entries that were reported to Raft.
+    /// Makes a snapshot at the applied index. `data` is the state of the state machine, which must have
+    /// applied exactly the entries that were reported to Raft.
     ///
     /// # Panics
     /// While a snapshot of [`Ready::install`](crate::Ready::install) is not reported as applied.
@@ -74,7 +77,9 @@ impl Raft {
         Snapshot { meta, data: data.as_ref().into() }
     }
 
-    /// Reports that the state machine has applied the log up to `index`. Configuration changes up to there must have been given to [`Raft::apply_conf_change`] before. A snapshot is reported before any entry after it is applied.
+    /// Reports that the state machine has applied the log up to `index`. Configuration changes up to there
+    /// must have been given to [`Raft::apply_conf_change`] before. A snapshot is reported before any entry
+    /// after it is applied.
     ///
     /// # Panics
     /// If [`Ready`](crate::Ready) has not had this entry yet, or if configuration changes were not given to
@@ -107,14 +112,15 @@ impl Raft {
         }
     }
 
-    /// Puts a configuration change in force while the state machine applies its entry. Returns the new configuration.
+    /// Puts a configuration change in force while the state machine applies its entry. Returns the new
+    /// configuration.
     ///
     /// # Errors
     /// If it does not fit the present configuration. Then nothing changes, on any member.
     pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, MembershipError> {
         self.state.changes_given += 1;
-        // The state machine is still applying entries from before a snapshot that has replaced them. The configuration
-        // in force is the snapshot's, which contains this change.
+        // The state machine is still applying entries from before a snapshot that has replaced them. The
+        // configuration in force is the snapshot's, which contains this change.
         if self.state.log.is_installing() {
             return Ok(self.state.membership.clone());
         }

@@ -1,8 +1,8 @@
 //! The messages between members.
 //!
-//! Every [`Body`] is one `raftpb.MessageType`, and its fields have raftpb's meaning. The types that etcd's Raft uses
-//! for itself (`MsgHup`, `MsgBeat`, `MsgCheckQuorum`, `MsgUnreachable`, `MsgSnapStatus`, `MsgForgetLeader`,
-//! `MsgStorage*`) are never sent; they are method calls here.
+//! Every [`Body`] is one `raftpb.MessageType`, and its fields have raftpb's meaning. The types that etcd's
+//! Raft uses for itself (`MsgHup`, `MsgBeat`, `MsgCheckQuorum`, `MsgUnreachable`, `MsgSnapStatus`,
+//! `MsgForgetLeader`, `MsgStorage*`) are never sent; they are method calls here.
 
 use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 use std::sync::Arc;
@@ -17,7 +17,8 @@ pub struct Message {
     pub to: NodeId,
     /// The sender. For [`Body::TransferLeader`], the member that is to lead.
     pub from: NodeId,
-    /// The sender's term. For a pre-vote and its grant, the term of the proposed election. Zero for [`Body::Propose`] and [`Body::ReadIndex`], which are valid in any term.
+    /// The sender's term. For a pre-vote and its grant, the term of the proposed election. Zero for
+    /// [`Body::Propose`] and [`Body::ReadIndex`], which are valid in any term.
     pub term: Term,
     /// The type of the message, and its content.
     pub body: Body,
@@ -26,7 +27,8 @@ pub struct Message {
 /// The type of a message, and its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// `MsgProp`: a follower forwards proposals to the leader. `term` and `index` of the entries mean nothing.
+    /// `MsgProp`: a follower forwards proposals to the leader. `term` and `index` of the entries mean
+    /// nothing.
     Propose {
         /// What to append.
         entries: Vec<Entry>,
@@ -44,7 +46,8 @@ pub enum Body {
     },
     /// `MsgAppResp`: the follower acknowledges an append, or rejects it.
     AppendResponse {
-        /// The follower's log equals the leader's up to this index. In a rejection, the `prev_index` that did not match.
+        /// The follower's log equals the leader's up to this index. In a rejection, the `prev_index` that did
+        /// not match.
         index: Index,
         /// raftpb `reject`, with `rejectHint` and `logTerm`.
         reject: Option<Rejection>,
@@ -105,13 +108,16 @@ pub struct VoteRequest {
     pub last_index: Index,
     /// raftpb `logTerm`.
     pub last_term: Term,
-    /// raftpb `context` = `CampaignTransfer`: the leader has requested this election, so members vote although they have had contact to it lately.
+    /// raftpb `context` = `CampaignTransfer`: the leader has requested this election, so members vote
+    /// although they have had contact to it lately.
     pub transfer: bool,
 }
 
 /// The content of a (pre-)vote response.
 ///
-/// A refusal contains the commit index, which etcd neither sends nor reads. Without it, two members could wait for each other forever during a membership change: one believes that it may campaign, but its log is too short; the other has the full log, but knows that it must not lead any more.
+/// A refusal contains the commit index, which etcd neither sends nor reads. Without it, two members could
+/// wait for each other forever during a membership change: one believes that it may campaign, but its log is
+/// too short; the other has the full log, but knows that it must not lead any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VoteReply {
     /// Whether the vote is, or would be, refused.

@@ -1,7 +1,7 @@
 //! Deliberate bugs, one at a time, so that a simulator can show that it finds them.
 //!
-//! Code that a guarantee depends on calls [`is`] to learn whether to break it. Without the feature `planted` that is
-//! `false` at compile time. With it, the environment variable `PLANTED` names the bug.
+//! Code that a guarantee depends on calls [`is`] to learn whether to break it. Without the feature `planted`
+//! that is `false` at compile time. With it, the environment variable `PLANTED` names the bug.
 
 /// Whether the bug called `name` is planted in this process.
 #[cfg(not(feature = "planted"))]

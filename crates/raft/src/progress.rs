@@ -10,8 +10,8 @@
 //!
 //! `matched < next` always, and within a term `matched` goes back only if the member reports lost entries.
 //!
-//! An append without a response may be lost, or only slow. So entries are not sent again on suspicion: an empty append
-//! follows them, and its response shows whether they have arrived.
+//! An append without a response may be lost, or only slow. So entries are not sent again on suspicion: an
+//! empty append follows them, and its response shows whether they have arrived.
 
 use crate::message::Body;
 use crate::shortcuts::Announced;
@@ -44,7 +44,8 @@ pub(crate) enum Flow {
     },
 }
 
-/// The search on disk for the last entry before `next` that can match the follower's log. It goes back in steps that double, and then bisects.
+/// The search on disk for the last entry before `next` that can match the follower's log. It goes back in
+/// steps that double, and then bisects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Search {
     /// The follower has no higher term before `next`.
@@ -114,7 +115,8 @@ pub(crate) struct Progress {
     pub(crate) compared: u64,
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
-    /// True if a loss was already suspected in this heartbeat interval. This limits the checks to one per interval, since reads cause any number of further heartbeats.
+    /// True if a loss was already suspected in this heartbeat interval. This limits the checks to one per
+    /// interval, since reads cause any number of further heartbeats.
     pub(crate) suspected: bool,
 }
 
@@ -146,7 +148,9 @@ impl Progress {
             self.next = self.next.max(index.next());
         }
         match &mut self.flow {
-            // `index` need not be new: a member that already has everything responds to a probe with its old index. But the response must be for the probed position. Any other may be the reply to a message of an earlier term, which only reports the member's term.
+            // `index` need not be new: a member that already has everything responds to a probe with its old
+            // index. But the response must be for the probed position. Any other may be the reply to a
+            // message of an earlier term, which only reports the member's term.
             Flow::Probe { .. } if is_new || index == self.matched && self.next == index.next() => {
                 self.replicate();
                 true
@@ -169,7 +173,8 @@ impl Progress {
         }
     }
 
-    /// Handles the rejection of an append after `prev`. `hint` may match, unless its term is above `term`, which is 0 if unknown. Returns false if the rejection is outdated.
+    /// Handles the rejection of an append after `prev`. `hint` may match, unless its term is above `term`,
+    /// which is 0 if unknown. Returns false if the rejection is outdated.
     pub(crate) fn reject(&mut self, prev: Index, hint: Index, term: Term) -> bool {
         match self.flow {
             Flow::Replicate { .. } if prev > self.matched => {
@@ -177,8 +182,8 @@ impl Progress {
                 true
             }
             Flow::Probe { .. } if self.next.prev() == prev => {
-                // The follower rejects an index that it has acknowledged. It would reject the same append again and
-                // again, so the next one waits for a heartbeat.
+                // The follower rejects an index that it has acknowledged. It would reject the same append
+                // again and again, so the next one waits for a heartbeat.
                 let waiting = prev == self.matched;
                 let search = (term > Term(0)).then_some(Search { term, low: self.matched, step: 0 });
                 self.next = prev.min(hint.next()).max(self.matched.next());
@@ -197,7 +202,8 @@ impl Progress {
         Index(high.0 - search.step.min((high.0 - search.low.0) / 2))
     }
 
-    /// Narrows the search with the term at [`Progress::next_read`], if the disk has it. Returns true if the next append follows that entry.
+    /// Narrows the search with the term at [`Progress::next_read`], if the disk has it. Returns true if the
+    /// next append follows that entry.
     pub(crate) fn narrow(&mut self, term: Option<Term>) -> bool {
         let index = self.next_read();
         if let Flow::Probe { search: Some(search), .. } = &mut self.flow {
@@ -241,7 +247,8 @@ impl Progress {
         self.flow = Flow::Snapshot { sent: None, ticks: 0 };
     }
 
-    /// The host has reported that the snapshot at `index` arrived. The append after the next heartbeat verifies that.
+    /// The host has reported that the snapshot at `index` arrived. The append after the next heartbeat
+    /// verifies that.
     pub(crate) fn snapshot_arrived(&mut self, index: Index) {
         self.next = self.matched.max(index).next();
         self.flow = Flow::Probe { waiting: true, sent: false, search: None };
@@ -253,7 +260,8 @@ impl Progress {
         self.flow = Flow::Probe { waiting: true, sent: false, search: None };
     }
 
-    /// Makes the append after `next - 1`, and records that it is sent. A repeated probe leaves the entries out.
+    /// Makes the append after `next - 1`, and records that it is sent. A repeated probe leaves the entries
+    /// out.
     pub(crate) fn append(&mut self, prev_term: Term, mut entries: Vec<Entry>, commit: Index) -> Body {
         let prev_index = self.next.prev();
         self.commit_sent = commit;
@@ -305,7 +313,8 @@ impl Progress {
         }
     }
 
-    /// The member has responded to a heartbeat, so messages arrive again. If it still lacks entries, an append follows.
+    /// The member has responded to a heartbeat, so messages arrive again. If it still lacks entries, an
+    /// append follows.
     pub(crate) fn heartbeat_echoed(&mut self, last: Index) {
         self.active = true;
         match &mut self.flow {

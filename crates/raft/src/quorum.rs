@@ -1,7 +1,7 @@
 //! Majorities, and pairs of them in a joint configuration.
 //!
-//! A joint configuration decides what both of its majorities decide. An empty set of voters agrees to everything, so an
-//! ordinary configuration is a joint one with one side empty.
+//! A joint configuration decides what both of its majorities decide. An empty set of voters agrees to
+//! everything, so an ordinary configuration is a joint one with one side empty.
 
 use crate::types::NodeId;
 

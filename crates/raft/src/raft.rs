@@ -26,11 +26,11 @@ pub struct Raft {
 impl Raft {
     /// A member with the state that it had when it stopped. It starts as a follower that knows no leader.
     ///
-    /// This is for state machines that know by themselves what they have applied: see [`crate::Stored::restore_at`]. For all
-    /// others [`Raft::start`] is simpler.
+    /// This is for state machines that know by themselves what they have applied: see
+    /// [`crate::Stored::restore_at`]. For all others [`Raft::start`] is simpler.
     ///
-    /// All of `restored` must be on the disk already, also the first entries of a new cluster, which [`crate::bootstrap`] returns:
-    /// no [`Persist`](crate::Persist) will have them.
+    /// All of `restored` must be on the disk already, also the first entries of a new cluster, which
+    /// [`crate::bootstrap`] returns: no [`Persist`](crate::Persist) will have them.
     ///
     /// # Errors
     /// If `config` or `restored` contradicts itself.
@@ -45,7 +45,8 @@ impl Raft {
         if applied == Index(0) && !config.static_bootstrap && snapshot.conf_state != ConfState::default() {
             return Err(Error::VotersAtZero);
         }
-        // Such a member would never take part in an election. The first entries of a log name the first voters.
+        // Such a member would never take part in an election. The first entries of a log name the first
+        // voters.
         if applied > Index(0) && !config.static_bootstrap && snapshot.conf_state.voters.is_empty() {
             return Err(Error::Membership(MembershipError::NoVoters));
         }
@@ -54,15 +55,16 @@ impl Raft {
         if hard_state.commit > last {
             return Err(Error::LogTooShort { last, needed: hard_state.commit });
         }
-        // A write contains its entries before its hard state, so a torn write may leave entries of a term that is not
-        // written down. This member has promised nothing in that term: the term is written before the first promise
-        // leaves.
+        // A write contains its entries before its hard state, so a torn write may leave entries of a term
+        // that is not written down. This member has promised nothing in that term: the term is written before
+        // the first promise leaves.
         if hard_state.term < last_term {
             hard_state = HardState { term: last_term, vote: None, ..hard_state };
         }
         let membership = snapshot.conf_state.normalized()?;
         let mut rng = Rng::new(config.seed ^ config.id.0.rotate_left(32));
-        // The incarnation must differ from the previous process's. Even with the same seed, that process has usually changed one of these numbers.
+        // The incarnation must differ from the previous process's. Even with the same seed, that process has
+        // usually changed one of these numbers.
         let place = [hard_state.term.0, hard_state.commit.0, last.0, last_term.0, applied.0];
         let incarnation = place.iter().fold(rng.next(), |sum, number| Rng::new(sum ^ number).next());
         let keep = CatchUp { entries: config.limits.catch_up_entries, bytes: config.limits.catch_up_bytes };
@@ -127,16 +129,17 @@ impl Raft {
         }
     }
 
-    /// Handles a message of another member. Messages that have no meaning here are ignored. Messages that no correct member sends are dropped, and named in [`Ready::refused`].
+    /// Handles a message of another member. Messages that have no meaning here are ignored. Messages that no
+    /// correct member sends are dropped, and named in [`Ready::refused`].
     ///
-    /// Messages may be lost and delayed, and overtake each other. They may also arrive twice, with one exception: a
-    /// proposal that a follower forwards ([`Body::Propose`]) is appended as often as it arrives. So do not send a message
-    /// again, or forward none ([`Raft::forward_proposals`]), or give each command a number by which the state machine
-    /// recognises it.
+    /// Messages may be lost and delayed, and overtake each other. They may also arrive twice, with one
+    /// exception: a proposal that a follower forwards ([`Body::Propose`]) is appended as often as it arrives.
+    /// So do not send a message again, or forward none ([`Raft::forward_proposals`]), or give each command a
+    /// number by which the state machine recognises it.
     ///
-    /// If a leader contradicts what is committed here, it belongs to another cluster, or its voters have lost entries.
-    /// This member does not follow it ([`Raft::disputed_leader`]). If a quorum does, this member takes no further part, and
-    /// [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
+    /// If a leader contradicts what is committed here, it belongs to another cluster, or its voters have lost
+    /// entries. This member does not follow it ([`Raft::disputed_leader`]). If a quorum does, this member
+    /// takes no further part, and [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
     pub fn step(&mut self, message: Message) {
         if message.to != self.state.config.id || message.from == NodeId(0) {
             return;
@@ -178,7 +181,8 @@ impl Raft {
             && !matches!(self.role, Role::Leader(_))
             && self.state.log.matches(reply.commit, reply.commit_term)
         {
-            // A refusal's commit index is valid in any term, and may be what this member needs to win. A leader ignores it: it commits only by counting acknowledgements.
+            // A refusal's commit index is valid in any term, and may be what this member needs to win. A
+            // leader ignores it: it commits only by counting acknowledgements.
             self.state.log.commit_to(reply.commit);
         }
         if message.term > self.state.term && !self.role.enter_term(&mut self.state, &message) {
@@ -194,7 +198,8 @@ impl Raft {
             (Body::PreVote(request), _) => {
                 self.role.step_vote(&mut self.state, message.from, message.term, request, true)
             }
-            // A follower forwards the transfer requests of its own caller, and not those of other members: two members that each believe the other to lead would forward them forever.
+            // A follower forwards the transfer requests of its own caller, and not those of other members:
+            // two members that each believe the other to lead would forward them forever.
             (Body::TransferLeader, Role::Leader(leader)) => {
                 leader.start_transfer(&mut self.state, message.from)
             }
@@ -210,8 +215,8 @@ impl Raft {
         }
     }
 
-    /// Appends proposals to the log, or forwards them to the leader. [`Ready::dropped`] names those for which neither
-    /// is possible. A proposal has taken effect when it is applied, and not before.
+    /// Appends proposals to the log, or forwards them to the leader. [`Ready::dropped`] names those for which
+    /// neither is possible. A proposal has taken effect when it is applied, and not before.
     pub fn propose(&mut self, proposals: Vec<Proposal>) {
         self.state.dirty = true;
         match &mut self.role {
@@ -238,7 +243,9 @@ impl Raft {
         }
     }
 
-    /// Sets whether this member forwards proposals to the leader, which is the default. If not, it drops them with [`DropReason::OtherTerm`] while it follows, and the caller may send them to the member that [`Raft::leader`] names.
+    /// Sets whether this member forwards proposals to the leader, which is the default. If not, it drops them
+    /// with [`DropReason::OtherTerm`] while it follows, and the caller may send them to the member that
+    /// [`Raft::leader`] names.
     pub fn forward_proposals(&mut self, forward: bool) {
         self.state.forwards = forward;
     }
@@ -254,7 +261,8 @@ impl Raft {
         }
     }
 
-    /// True if a configuration change would enter the log too. A leader accepts none while another one is not applied.
+    /// True if a configuration change would enter the log too. A leader accepts none while another one is not
+    /// applied.
     pub fn takes_conf_changes(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => leader.pending_conf <= self.state.log.applied(),
@@ -275,14 +283,15 @@ impl Raft {
         }
     }
 
-    /// Sets for how many ticks a follower accepts the leader's response to a read, which is an election timeout at first.
-    /// A caller that repeats its reads by itself sets the deadline of its clients, so that a slow response still counts.
+    /// Sets for how many ticks a follower accepts the leader's response to a read, which is an election
+    /// timeout at first. A caller that repeats its reads by itself sets the deadline of its clients, so that
+    /// a slow response still counts.
     pub fn set_read_timeout(&mut self, ticks: u64) {
         self.state.read_ticks = ticks;
     }
 
-    /// Campaigns without waiting for an election timeout: at once, or as soon as all committed configuration changes
-    /// are applied.
+    /// Campaigns without waiting for an election timeout: at once, or as soon as all committed configuration
+    /// changes are applied.
     pub fn campaign(&mut self) {
         let round = self.state.first_round();
         self.role.try_campaign(&mut self.state, round, u64::MAX);
@@ -304,7 +313,8 @@ impl Raft {
         }
     }
 
-    /// Reports that all writes up to and including `id` are durable: votes and acknowledgements that depend on them are in the next [`Ready::messages`].
+    /// Reports that all writes up to and including `id` are durable: votes and acknowledgements that depend
+    /// on them are in the next [`Ready::messages`].
     ///
     /// # Panics
     /// If there was no such write.
@@ -334,7 +344,10 @@ impl Raft {
         }
     }
 
-    /// Reports that the process of member `id` has exited. If that member leads, the remaining voters campaign without waiting for an election timeout: preferred leaders first, then by ID, two ticks apart, so that votes do not split. This is a hint: if it is wrong, the leader's next message is accepted as always, and members that still have contact to the leader do not vote.
+    /// Reports that the process of member `id` has exited. If that member leads, the remaining voters
+    /// campaign without waiting for an election timeout: preferred leaders first, then by ID, two ticks
+    /// apart, so that votes do not split. This is a hint: if it is wrong, the leader's next message is
+    /// accepted as always, and members that still have contact to the leader do not vote.
     pub fn leader_gone(&mut self, id: NodeId) {
         let Role::Follower(Follower { leader: Some(leader), .. }) = &self.role else { return };
         if *leader != id {
@@ -344,7 +357,8 @@ impl Raft {
         self.role.schedule_campaign(&mut self.state, id);
     }
 
-    /// Provides the entries that [`Ready::log_reads`] requested: those after `after`, whose term is `after_term`. Pass no entries if the log on disk no longer has them: then the member gets a snapshot.
+    /// Provides the entries that [`Ready::log_reads`] requested: those after `after`, whose term is
+    /// `after_term`. Pass no entries if the log on disk no longer has them: then the member gets a snapshot.
     ///
     /// # Panics
     /// If the entries do not follow `after` one by one.
@@ -355,7 +369,8 @@ impl Raft {
         }
     }
 
-    /// Provides the snapshot for `to` that [`Ready::snapshots_wanted`] requested. It must be one of this member's state machine, as [`Raft::snapshot`] makes it.
+    /// Provides the snapshot for `to` that [`Ready::snapshots_wanted`] requested. It must be one of this
+    /// member's state machine, as [`Raft::snapshot`] makes it.
     ///
     /// # Panics
     /// If its index is not committed, or has another term in this member's log.
@@ -363,7 +378,8 @@ impl Raft {
         self.state.dirty = true;
         let index = snapshot.meta.index;
         let commit = self.state.log.commit();
-        // The state machine may be ahead of the applied index that it has reported, but not of the commit index.
+        // The state machine may be ahead of the applied index that it has reported, but not of the commit
+        // index.
         assert!(index <= commit, "a snapshot at {index}, but only {commit} is committed");
         if let Role::Leader(leader) = &mut self.role {
             leader.send_snapshot(&mut self.state, to, snapshot);
@@ -378,7 +394,8 @@ impl Raft {
         }
     }
 
-    /// Reports that this process has not run for an election timeout or more. Its knowledge of the leader is out of date, and the ticks that it missed mean nothing.
+    /// Reports that this process has not run for an election timeout or more. Its knowledge of the leader is
+    /// out of date, and the ticks that it missed mean nothing.
     pub fn stalled(&mut self) {
         self.state.dirty = true;
         self.state.election_elapsed = 0;
@@ -430,8 +447,9 @@ impl Raft {
         HardState { term: self.state.term, vote: self.state.vote, commit: self.state.log.commit() }
     }
 
-    /// The index that [`Raft::read_index`] would return at once, because this member leads as the only voter. A caller that has
-    /// applied it can read without a round. Ask again before handling each [`Ready`], since that may reveal a later commit.
+    /// The index that [`Raft::read_index`] would return at once, because this member leads as the only voter.
+    /// A caller that has applied it can read without a round. Ask again before handling each [`Ready`], since
+    /// that may reveal a later commit.
     pub fn local_read_index(&self) -> Option<Index> {
         let State { membership, config, log, term, .. } = &self.state;
         let leads_alone = matches!(self.role, Role::Leader(_))

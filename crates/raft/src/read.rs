@@ -1,8 +1,13 @@
 //! Reads that wait for a read index.
 //!
-//! A leader may respond to a read with its commit index once it knows that no other leader could have committed anything before the read arrived: a quorum must respond to a heartbeat that was sent after it (thesis §6.4). All waiting reads share one such round. Rounds are numbered, and numbers are never used again, so a late response confirms the rounds up to its own and none after it. Rounds overlap, so no read waits for the round of another. Every heartbeat repeats the newest round until it is confirmed.
+//! A leader may respond to a read with its commit index once it knows that no other leader could have
+//! committed anything before the read arrived: a quorum must respond to a heartbeat that was sent after it
+//! (thesis §6.4). All waiting reads share one such round. Rounds are numbered, and numbers are never used
+//! again, so a late response confirms the rounds up to its own and none after it. Rounds overlap, so no read
+//! waits for the round of another. Every heartbeat repeats the newest round until it is confirmed.
 //!
-//! A new leader does not know the commit index until the first entry of its term is committed. Reads wait for that.
+//! A new leader does not know the commit index until the first entry of its term is committed. Reads wait for
+//! that.
 
 use crate::message::Context;
 use crate::types::{Index, NodeId, ReadId};
@@ -55,7 +60,8 @@ impl ReadQueue {
         !self.waiting.is_empty()
     }
 
-    /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of those that do.
+    /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of those
+    /// that do.
     pub(crate) fn start_round(&mut self, index: Index) -> u64 {
         self.newest += 1;
         let requesters = std::mem::take(&mut self.waiting);
@@ -78,7 +84,11 @@ impl ReadQueue {
         (!self.rounds.is_empty()).then_some(self.newest)
     }
 
-    /// Completes the rounds up to `number`, which a quorum has confirmed. A round's index may be above `commit`, since followers can commit announced entries by themselves (`shortcuts.rs`). Such a round waits until `commit` covers its index, unless `none_was_ahead` shows that no follower had committed more at its start. With an uncommitted index, a reader could wait for an entry that the next leader lacks.
+    /// Completes the rounds up to `number`, which a quorum has confirmed. A round's index may be above
+    /// `commit`, since followers can commit announced entries by themselves (`shortcuts.rs`). Such a round
+    /// waits until `commit` covers its index, unless `none_was_ahead` shows that no follower had committed
+    /// more at its start. With an uncommitted index, a reader could wait for an entry that the next leader
+    /// lacks.
     pub(crate) fn confirm(
         &mut self,
         number: u64,

@@ -9,37 +9,44 @@ use std::sync::Arc;
 
 /// Everything to be done since the last call of [`crate::Raft::ready`].
 ///
-/// Messages may leave before `persist` is written. Votes and acknowledgements are true only when a write is durable:
-/// raft keeps them, and they are among the `messages` of a later `Ready`, after [`crate::Raft::persisted`].
+/// Messages may leave before `persist` is written. Votes and acknowledgements are true only when a write is
+/// durable: raft keeps them, and they are among the `messages` of a later `Ready`, after
+/// [`crate::Raft::persisted`].
 #[derive(Debug, Default)]
 pub struct Ready {
     /// To be written, in the order of ids. Several writes may be under way at the same time.
     pub persist: Option<Persist>,
     /// To be sent to other members. They may be lost and may overtake each other.
     pub messages: Vec<Message>,
-    /// A snapshot that replaces the state machine's state before `committed` is applied. It is on this member's disk.
-    /// Call [`crate::Raft::applied`] with its index when it is installed.
+    /// A snapshot that replaces the state machine's state before `committed` is applied. It is on this
+    /// member's disk. Call [`crate::Raft::applied`] with its index when it is installed.
     pub install: Option<Snapshot>,
     /// To be applied, in order, with [`crate::Raft::apply`]. Each entry comes exactly once.
     pub committed: Vec<Entry>,
     /// The results of [`crate::Raft::read_index`].
     pub reads: Vec<ReadOutcome>,
-    /// Proposals that were neither appended here nor forwarded to the leader, so they certainly have no effect.
+    /// Proposals that were neither appended here nor forwarded to the leader, so they certainly have no
+    /// effect.
     ///
-    /// A proposal that is lost later is not reported: on its way to the leader, or with a leader that crashed or was replaced. So stop waiting for a proposal after a while, and report to the client that the outcome is unknown.
+    /// A proposal that is lost later is not reported: on its way to the leader, or with a leader that crashed
+    /// or was replaced. So stop waiting for a proposal after a while, and report to the client that the
+    /// outcome is unknown.
     pub dropped: Vec<(u64, DropReason)>,
-    /// Reads of the log on disk, for members that need entries which are no longer in memory: respond to each with [`crate::Raft::provide_log`]. Always empty after [`crate::Raft::start`], where such members get a snapshot.
+    /// Reads of the log on disk, for members that need entries which are no longer in memory: respond to each
+    /// with [`crate::Raft::provide_log`]. Always empty after [`crate::Raft::start`], where such members get a
+    /// snapshot.
     pub log_reads: Vec<LogRead>,
     /// Members that need a snapshot: respond to each with [`crate::Raft::provide_snapshot`].
     pub snapshots_wanted: Vec<NodeId>,
-    /// Messages that were dropped, by sender. [`Refusal`] explains for each reason whether there is something to do.
+    /// Messages that were dropped, by sender. [`Refusal`] explains for each reason whether there is something
+    /// to do.
     pub refused: Vec<(NodeId, Refusal)>,
     /// The leader, role and term, if one of them changed since the last `Ready` that had them.
     pub soft_state: Option<SoftState>,
 }
 
-/// One write to the log on disk. [`Persist::encode`] gives its bytes, and [`crate::Stored::decode`] reads them again:
-/// a file to which all writes are appended is a complete disk.
+/// One write to the log on disk. [`Persist::encode`] gives its bytes, and [`crate::Stored::decode`] reads
+/// them again: a file to which all writes are appended is a complete disk.
 ///
 /// Call [`crate::Raft::persisted`] for every write, in order; one call may stand for several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,18 +55,20 @@ pub struct Persist {
     pub id: PersistId,
     /// The hard state, if it changed.
     pub hard_state: Option<HardState>,
-    /// New entries. If the log has an entry at the index of the first one, that entry and all after it are replaced.
+    /// New entries. If the log has an entry at the index of the first one, that entry and all after it are
+    /// replaced.
     pub entries: Vec<Entry>,
     /// Replaces the whole log, also the entries behind its index, before `entries` are written.
     pub snapshot: Option<Snapshot>,
-    /// Whether this write must be synced before [`crate::Raft::persisted`] is called. If not, it has only a newer commit
-    /// index, which may be lost in a crash.
+    /// Whether this write must be synced before [`crate::Raft::persisted`] is called. If not, it has only a
+    /// newer commit index, which may be lost in a crash.
     pub must_sync: bool,
 }
 
 /// A part of the log on disk that another member needs.
 ///
-/// All entries in it are committed and durable here, so they never change, and a late response is still right. Entries beyond `upto` may change: the response must not contain them.
+/// All entries in it are committed and durable here, so they never change, and a late response is still
+/// right. Entries beyond `upto` may change: the response must not contain them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
     /// The member that needs the entries. Each member has at most one such read at a time.
@@ -81,8 +90,8 @@ pub struct Proposal {
     pub kind: EntryKind,
     /// The payload.
     pub data: Arc<[u8]>,
-    /// If set, only this member may append it, and only as the leader of this term. It is never forwarded: another
-    /// leader may have newer information.
+    /// If set, only this member may append it, and only as the leader of this term. It is never forwarded:
+    /// another leader may have newer information.
     pub only_in: Option<Term>,
 }
 
@@ -92,7 +101,8 @@ impl Proposal {
         Proposal { id, kind: EntryKind::Normal, data: data.as_ref().into(), only_in: None }
     }
 
-    /// A change of the cluster's members, such as [`crate::Change::add_learner`]. It is in force when it is applied.
+    /// A change of the cluster's members, such as [`crate::Change::add_learner`]. It is in force when it is
+    /// applied.
     pub fn change(id: u64, change: impl Into<ConfChangeV2>) -> Proposal {
         let data = change.into().encode().into();
         Proposal { id, kind: EntryKind::ConfChangeV2, data, only_in: None }
@@ -116,8 +126,8 @@ pub enum DropReason {
     ConfChangeInvalid,
     /// The configuration would have more than [`crate::Limits::learners`].
     TooManyLearners,
-    /// This member does not lead in the term that the proposal is bound to, or does not lead and forwards no proposals
-    /// ([`crate::Raft::forward_proposals`]).
+    /// This member does not lead in the term that the proposal is bound to, or does not lead and forwards no
+    /// proposals ([`crate::Raft::forward_proposals`]).
     OtherTerm,
 }
 

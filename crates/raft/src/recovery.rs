@@ -1,20 +1,29 @@
 //! Recovery of a member that lacks entries which the leader believes it has.
 //!
-//! This happens when a disk is rolled back, or when a copy of the member has acknowledged entries in its name. A vote of
-//! such a member could elect a leader that lacks committed entries. The member recovers in two steps:
+//! This happens when a disk is rolled back, or when a copy of the member has acknowledged entries in its
+//! name. A vote of such a member could elect a leader that lacks committed entries. The member recovers in
+//! two steps:
 //!
-//! 1. It ignores all messages, and sends the leader a `MsgReadIndex` with a special context. The leader forgets what the
-//!    member has acknowledged, and responds once a quorum *without* the member has confirmed the leadership. So the
-//!    member follows no deposed leader, even if it has also forgotten a later term, and the read index covers every
-//!    entry that was committed with its lost acknowledgements.
-//! 2. It follows the leader, and acknowledges what is on its disk. It neither votes nor campaigns until the log is
-//!    committed and durable here up to the read index.
+//! 1. It ignores all messages, and sends the leader a `MsgReadIndex` with a special context. The leader
+//!    forgets what the member has acknowledged, and responds once a quorum *without* the member has confirmed
+//!    the leadership. So the member follows no deposed leader, even if it has also forgotten a later term,
+//!    and the read index covers every entry that was committed with its lost acknowledgements.
+//! 2. It follows the leader, and acknowledges what is on its disk. It neither votes nor campaigns until the
+//!    log is committed and durable here up to the read index.
 //!
 //! To etcd the request is an ordinary read. It responds, but does not send the entries again.
 //!
-//! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also sends a *log end query* to the other voters, each of which reports the end of its log while it has no leader. Once all have reported, the newest of these logs has every committed entry that any disk still has. The member then votes as if that log were its own, until it has caught up with it.
+//! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also sends
+//! a *log end query* to the other voters, each of which reports the end of its log while it has no leader.
+//! Once all have reported, the newest of these logs has every committed entry that any disk still has. The
+//! member then votes as if that log were its own, until it has caught up with it.
 //!
-//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries. A member with the disk of another cluster can have the same effect. A conflict with committed entries does not show which side is wrong, so the majority decides. The member *disputes* that leader: it does not follow it or vote for it, continues with the other members, and sends it the request of step 1. Only a leader whose log a quorum shares can respond. If it does, the member cannot recover, because it may have applied its own conflicting entries: see [`Recovery::Diverged`].
+//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries.
+//! A member with the disk of another cluster can have the same effect. A conflict with committed entries does
+//! not show which side is wrong, so the majority decides. The member *disputes* that leader: it does not
+//! follow it or vote for it, continues with the other members, and sends it the request of step 1. Only a
+//! leader whose log a quorum shares can respond. If it does, the member cannot recover, because it may have
+//! applied its own conflicting entries: see [`Recovery::Diverged`].
 
 use std::collections::BTreeMap;
 
@@ -38,13 +47,15 @@ const DISPUTE_TIMEOUTS: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Recovery {
-    /// The member waits for a leader that a quorum of the other members confirms, or for the reports of all voters, or is catching up.
+    /// The member waits for a leader that a quorum of the other members confirms, or for the reports of all
+    /// voters, or is catching up.
     InProgress,
     /// The leader does not send the entries again: it is an etcd member. Stop this member,
     /// and either replace it, or start it again once another member leads.
     Unsupported,
-    /// The log of a leader that a quorum confirms conflicts with entries that are committed here. This member follows no
-    /// leader any more, and ignores all messages. Stop it and replace it. Its disk may have the only copy of those entries.
+    /// The log of a leader that a quorum confirms conflicts with entries that are committed here. This member
+    /// follows no leader any more, and ignores all messages. Stop it and replace it. Its disk may have the
+    /// only copy of those entries.
     Diverged,
 }
 
@@ -71,7 +82,8 @@ enum Step {
     Confirm(u64),
     /// The member needs the log up to this index.
     CatchUp(Index),
-    /// All voters have reported. The member needs a log that is as new as this, and votes only for such a log.
+    /// All voters have reported. The member needs a log that is as new as this, and votes only for such a
+    /// log.
     Reach(End),
     /// No recovery is possible.
     Diverged,
@@ -90,7 +102,8 @@ pub(crate) struct Dispute {
     still_leads: bool,
 }
 
-/// The sorted voters that a log end query names. A member that lacks a membership change would query the wrong voters, so only members with the same voters report.
+/// The sorted voters that a log end query names. A member that lacks a membership change would query the
+/// wrong voters, so only members with the same voters report.
 fn queried_voters(membership: &ConfState) -> [Vec<NodeId>; 2] {
     let mut sides = [membership.voters.clone(), membership.voters_outgoing.clone()];
     sides.iter_mut().for_each(|side| side.sort_unstable());
@@ -98,7 +111,10 @@ fn queried_voters(membership: &ConfState) -> [Vec<NodeId>; 2] {
 }
 
 impl Raft {
-    /// `Some` from the time at which this member learns that it has lost entries ([`crate::Refusal::LostEntries`]) until it has received them again. Meanwhile it counts for no quorum that decides about its recovery, and votes only for the newest log of all voters. Record this on disk, and call [`Raft::begin_recovery`] after a restart.
+    /// `Some` from the time at which this member learns that it has lost entries
+    /// ([`crate::Refusal::LostEntries`]) until it has received them again. Meanwhile it counts for no quorum
+    /// that decides about its recovery, and votes only for the newest log of all voters. Record this on disk,
+    /// and call [`Raft::begin_recovery`] after a restart.
     pub fn recovery(&self) -> Option<Recovery> {
         let state = |recovering: &Recovering| match recovering.attempts > MAX_ATTEMPTS {
             _ if matches!(recovering.step, Step::Diverged) => Recovery::Diverged,
@@ -108,8 +124,9 @@ impl Raft {
         self.state.recovering.as_ref().map(state)
     }
 
-    /// Declares that this member may have lost entries: an earlier process did not finish its [`Raft::recovery`], or the
-    /// disk was restored from an image. It needs a quorum of the other members to recover, or else all voters.
+    /// Declares that this member may have lost entries: an earlier process did not finish its
+    /// [`Raft::recovery`], or the disk was restored from an image. It needs a quorum of the other members to
+    /// recover, or else all voters.
     pub fn begin_recovery(&mut self) {
         // Planted: vote-after-loss.
         if matches!(self.state.recovering, Some(Recovering { step: Step::Confirm(_) | Step::Diverged, .. }))
@@ -124,17 +141,20 @@ impl Raft {
             Some(Recovering::new(Step::Confirm(self.state.new_recovery_request()), attempts));
     }
 
-    /// Makes this member compare its log with each leader's by more than indexes and terms, which detects that a term had
-    /// two leaders. That can follow from a disk that was rolled back, and ends in [`Recovery::Diverged`].
+    /// Makes this member compare its log with each leader's by more than indexes and terms, which detects
+    /// that a term had two leaders. That can follow from a disk that was rolled back, and ends in
+    /// [`Recovery::Diverged`].
     ///
-    /// Call it before the first message, on all members. `history` has the entries on disk, also applied ones: a term is
-    /// compared only if the entry before it is known. Commands must be unique, for example by a request ID.
+    /// Call it before the first message, on all members. `history` has the entries on disk, also applied
+    /// ones: a term is compared only if the entry before it is known. Commands must be unique, for example by
+    /// a request ID.
     pub fn compare_logs(&mut self, history: History) {
         self.state.log.keep_history(history);
     }
 
-    /// A member that has lately claimed to lead, and whose log conflicts with entries that are committed here. This member
-    /// neither follows it nor votes for it. If a quorum follows it, the result is [`Recovery::Diverged`].
+    /// A member that has lately claimed to lead, and whose log conflicts with entries that are committed
+    /// here. This member neither follows it nor votes for it. If a quorum follows it, the result is
+    /// [`Recovery::Diverged`].
     pub fn disputed_leader(&self) -> Option<NodeId> {
         self.state.disputes.iter().find(|(_, dispute)| dispute.ticks_left > 0).map(|(id, _)| *id)
     }
@@ -153,7 +173,8 @@ impl Role {
         state.disputes.insert(leader, Dispute { term, request, ticks_left, still_leads: false });
     }
 
-    /// Handles a message of a disputed leader, and any message after this member has diverged. Returns false if it is to be processed as usual.
+    /// Handles a message of a disputed leader, and any message after this member has diverged. Returns false
+    /// if it is to be processed as usual.
     pub(crate) fn step_disputed(&mut self, state: &mut State, message: &Message) -> bool {
         if matches!(state.recovering, Some(Recovering { step: Step::Diverged, .. })) {
             return true;
@@ -289,7 +310,8 @@ impl Leader {
     ) -> bool {
         let Some(progress) = self.progress.get_mut(&from) else { return true };
         progress.forget_matched();
-        // Of two voters, one is no quorum. But no other leader can have been elected without this member's vote.
+        // Of two voters, one is no quorum. But no other leader can have been elected without this member's
+        // vote.
         let voters = &state.membership.voters;
         let is_pair = voters.len() == 2 && voters.contains(&state.config.id) && !state.membership.is_joint();
         if is_pair {
@@ -302,8 +324,8 @@ impl Leader {
 }
 
 impl State {
-    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is committed here, or
-    /// has other entries in a term of this log.
+    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is
+    /// committed here, or has other entries in a term of this log.
     pub(crate) fn conflicts_with_committed(&self, message: &Message) -> bool {
         if message.term < self.term || message.term.0 - self.term.0 > TERM_LEAP {
             return false;

@@ -1,6 +1,9 @@
 //! The checks that a message must pass before it changes anything.
 //!
-//! Any process that reaches the peer port can send any message, and a member that was removed keeps sending for a while. So each message is compared with what this member knows by itself, and refused if no correct member can have sent it. After these checks, the invariants of [`crate::Raft`] depend only on this member's own decisions.
+//! Any process that reaches the peer port can send any message, and a member that was removed keeps sending
+//! for a while. So each message is compared with what this member knows by itself, and refused if no correct
+//! member can have sent it. After these checks, the invariants of [`crate::Raft`] depend only on this
+//! member's own decisions.
 
 use crate::codec::HeartbeatContext;
 use crate::message::{Body, Message};
@@ -9,28 +12,35 @@ use crate::state::State;
 use crate::types::{Entry, Index, NUMBER_LIMIT, NodeId, Snapshot, Term};
 use std::fmt;
 
-/// The most by which one message may raise a member's term. Terms grow by one with each election, so the terms of
-/// correct members are never this far apart, and no message can use up all terms.
+/// The most by which one message may raise a member's term. Terms grow by one with each election, so the
+/// terms of correct members are never this far apart, and no message can use up all terms.
 pub(crate) const TERM_LEAP: u64 = 1 << 32;
 
-/// The reason why a message was dropped, and what to do about it. A single refusal may be harmless: log them all, and investigate those that repeat.
+/// The reason why a message was dropped, and what to do about it. A single refusal may be harmless: log them
+/// all, and investigate those that repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// The sender is not a member, and responds to a request, requests votes, or claims to lead while another leader is active. Harmless. A member that was just removed or added may cause it. If it persists, a member was removed while it was down, and does not know that: stop its process.
+    /// The sender is not a member, and responds to a request, requests votes, or claims to lead while another
+    /// leader is active. Harmless. A member that was just removed or added may cause it. If it persists, a
+    /// member was removed while it was down, and does not know that: stop its process.
     UnknownSender,
-    /// An index or a term that is not below [`crate::NUMBER_LIMIT`]. Harmless, but no member sends it: find out who does.
+    /// An index or a term that is not below [`crate::NUMBER_LIMIT`]. Harmless, but no member sends it: find
+    /// out who does.
     Number,
-    /// A term that is more than 2³² ahead. The member raises its own by 2³² only. Handle it like [`Refusal::Number`].
+    /// A term that is more than 2³² ahead. The member raises its own by 2³² only. Handle it like
+    /// [`Refusal::Number`].
     DistantTerm,
     /// Entries that do not follow each other. Handle it like [`Refusal::Number`].
     Entries,
-    /// The sender claims to lead the term of another leader, or its log conflicts with committed entries. It belongs to another
-    /// cluster, or a disk was lost and its member voted twice: stop one of them. [`crate::cluster_id`] keeps clusters apart.
+    /// The sender claims to lead the term of another leader, or its log conflicts with committed entries. It
+    /// belongs to another cluster, or a disk was lost and its member voted twice: stop one of them.
+    /// [`crate::cluster_id`] keeps clusters apart.
     SecondLeader,
     /// The sender acknowledges what this leader has not sent. Handle it like [`Refusal::SecondLeader`].
     NeverSent,
-    /// A leader commits entries that this member has acknowledged and does not have: the disk of this member was lost or
-    /// rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a [`crate::Raft::recovery`].
+    /// A leader commits entries that this member has acknowledged and does not have: the disk of this member
+    /// was lost or rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a
+    /// [`crate::Raft::recovery`].
     LostEntries,
 }
 
@@ -77,8 +87,8 @@ impl Role {
         if speaks_for_leader && *term == state.term && self.follows_another(*from) {
             return Some(Refusal::SecondLeader);
         }
-        // The receiver may not know a member that was added lately. Such a leader is followed as soon as the leader
-        // before it has been silent for an election timeout.
+        // The receiver may not know a member that was added lately. Such a leader is followed as soon as the
+        // leader before it has been silent for an election timeout.
         if speaks_for_leader
             && *term > state.term
             && self.is_led_by_member(state)
@@ -113,7 +123,8 @@ impl Role {
     }
 }
 
-/// All indexes and terms in a message, except for its own term and those of its entries, which follow from the first.
+/// All indexes and terms in a message, except for its own term and those of its entries, which follow from
+/// the first.
 fn numbers(body: &Body) -> impl Iterator<Item = u64> {
     let (indexes, terms) = match body {
         Body::Append { prev_index, prev_term, commit, .. } => ([*prev_index, *commit], *prev_term),

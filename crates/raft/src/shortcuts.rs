@@ -1,7 +1,10 @@
-//! Two shortcuts for a follower that forms a quorum with its leader, as in a cluster of three. "One round trip" in [`crate::guide`] shows why they are safe.
+//! Two shortcuts for a follower that forms a quorum with its leader, as in a cluster of three. "One round
+//! trip" in [`crate::guide`] shows why they are safe.
 //!
-//! - The leader *announces* how far it has synced its log. The follower then commits the entries that both have synced.
-//! - The follower adds a *confirmation* of the leader's term to a read. The leader then responds without heartbeats.
+//! - The leader *announces* how far it has synced its log. The follower then commits the entries that both
+//!   have synced.
+//! - The follower adds a *confirmation* of the leader's term to a read. The leader then responds without
+//!   heartbeats.
 //!
 //! Both travel in contexts that are opaque to etcd, so its members take the ordinary path.
 
@@ -16,9 +19,10 @@ use crate::state::State;
 use crate::types::{Index, NodeId, Term};
 
 impl Raft {
-    /// Lets a follower that forms a quorum with the leader read and commit in one round trip. It is off at first, and takes
-    /// effect between members that have both switched it on. A follower may then apply an entry before the leader knows that
-    /// it is committed. A leader learns by a follower's next read that it has switched it on later, or has recovered.
+    /// Lets a follower that forms a quorum with the leader read and commit in one round trip. It is off at
+    /// first, and takes effect between members that have both switched it on. A follower may then apply an
+    /// entry before the leader knows that it is committed. A leader learns by a follower's next read that it
+    /// has switched it on later, or has recovered.
     pub fn use_quorum_shortcuts(&mut self, on: bool) {
         self.state.shortcuts = on;
     }
@@ -32,7 +36,8 @@ impl Raft {
 
 impl Body {
     /// The index up to which the leader has synced its log, if this message announces that: see
-    /// [`Raft::use_quorum_shortcuts`]. A later announcement replaces it, and so does a commit index that is as high.
+    /// [`Raft::use_quorum_shortcuts`]. A later announcement replaces it, and so does a commit index that is
+    /// as high.
     pub fn announced(&self) -> Option<Index> {
         let Body::Heartbeat { context, .. } = self else { return None };
         let HeartbeatContext::Announcement(index) = HeartbeatContext::decode(context) else { return None };
@@ -45,7 +50,9 @@ impl Body {
 pub(crate) struct Announced {
     /// The index in the last announcement to this follower.
     pub(crate) index: Index,
-    /// True if the follower has echoed an announcement, which shows that it ignores them, until it confirms a read. Such a follower reports nothing, so each announcement to it would make read rounds wait for the commit.
+    /// True if the follower has echoed an announcement, which shows that it ignores them, until it confirms a
+    /// read. Such a follower reports nothing, so each announcement to it would make read rounds wait for the
+    /// commit.
     pub(crate) is_ignored: bool,
     /// A read round, and how far the follower had synced when it responded to that.
     pub(crate) synced: (u64, Index),
@@ -78,8 +85,8 @@ impl State {
 }
 
 impl Leader {
-    /// True once the first entry of this term and every configuration change are applied. Until then the commit index or the
-    /// quorum is uncertain.
+    /// True once the first entry of this term and every configuration change are applied. Until then the
+    /// commit index or the quorum is uncertain.
     fn allows_shortcuts(&self, state: &State) -> bool {
         state.shortcuts && self.pending_conf <= state.log.applied()
     }
@@ -125,13 +132,15 @@ impl Leader {
 }
 
 impl Follower {
-    /// The confirmation that this member adds to the context of a read. It stands for the response to a heartbeat, so a real heartbeat must first have passed the checks for lost entries and conflicting logs.
+    /// The confirmation that this member adds to the context of a read. It stands for the response to a
+    /// heartbeat, so a real heartbeat must first have passed the checks for lost entries and conflicting
+    /// logs.
     pub(crate) fn confirmation(&self, state: &State) -> Option<(NodeId, Term)> {
         (state.counts_itself() && self.has_echoed).then_some((state.config.id, state.term))
     }
 
-    /// The context of the response to a heartbeat. A leader that announces learns how far this log is synced, so that its
-    /// reads need not wait for this member's disk.
+    /// The context of the response to a heartbeat. A leader that announces learns how far this log is synced,
+    /// so that its reads need not wait for this member's disk.
     pub(crate) fn echo(&mut self, state: &State, mut beat: HeartbeatContext) -> Context {
         self.has_echoed = true;
         if let HeartbeatContext::Round { synced, .. } = &mut beat

@@ -28,7 +28,8 @@ pub(crate) struct State {
     pub(crate) election_timeout: u64,
     /// Extends the election timeout on slow disks.
     pub(crate) vote_delay: VoteDelay,
-    /// Ticks between two pre-votes after the leader's process has ended, until all members may know that; else zero.
+    /// Ticks between two pre-votes after the leader's process has ended, until all members may know that;
+    /// else zero.
     pub(crate) prevote_retry: u64,
     /// Set while this member lacks entries that it has acknowledged.
     pub(crate) recovering: Option<Recovering>,
@@ -36,11 +37,14 @@ pub(crate) struct State {
     pub(crate) disputes: BTreeMap<NodeId, Dispute>,
     /// A campaign that waits until a configuration change is applied.
     pub(crate) deferred: Option<Deferred>,
-    /// A random number that distinguishes the reads that this process has forwarded from those of an earlier one.
+    /// A random number that distinguishes the reads that this process has forwarded from those of an earlier
+    /// one.
     pub(crate) incarnation: u64,
-    /// True if [`crate::Raft::start`] created this member instead of [`crate::Raft::new`]. Then every configuration change must be applied, and followers get snapshots instead of entries from the disk.
+    /// True if [`crate::Raft::start`] created this member instead of [`crate::Raft::new`]. Then every
+    /// configuration change must be applied, and followers get snapshots instead of entries from the disk.
     pub(crate) started: bool,
-    /// Configuration changes that were given to [`crate::Raft::apply_conf_change`] and whose entries are not applied yet.
+    /// Configuration changes that were given to [`crate::Raft::apply_conf_change`] and whose entries are not
+    /// applied yet.
     pub(crate) changes_given: usize,
     /// Members that should lead, best first.
     pub(crate) preferred: Vec<NodeId>,
@@ -117,8 +121,8 @@ impl State {
         self.promises.push(message);
     }
 
-    /// Keeps new promises until the writes under way are durable. No message waits for a write that needs no sync, since
-    /// that may not be durable for long.
+    /// Keeps new promises until the writes under way are durable. No message waits for a write that needs no
+    /// sync, since that may not be durable for long.
     pub(crate) fn hold_promises(&mut self) {
         let promises = std::mem::take(&mut self.promises);
         // Planted: ack-before-durable, vote-request-before-durable.

@@ -35,7 +35,8 @@ pub struct Status {
     pub reads_waiting: usize,
     /// The member that this leader transfers its leadership to.
     pub transferee: Option<NodeId>,
-    /// The other members as the leader knows them, in ascending order of their ids; empty unless this member leads.
+    /// The other members as the leader knows them, in ascending order of their ids; empty unless this member
+    /// leads.
     pub peers: Vec<PeerStatus>,
 }
 
@@ -54,7 +55,8 @@ pub struct PeerStatus {
     pub window: usize,
     /// Bytes of appends that are not acknowledged.
     pub window_bytes: usize,
-    /// True if the member has responded since the leader last checked its quorum, which it does each election timeout. Just after that check it is false for all.
+    /// True if the member has responded since the leader last checked its quorum, which it does each election
+    /// timeout. Just after that check it is false for all.
     pub active: bool,
     /// True if the member receives the log and has no vote.
     pub learner: bool,
@@ -101,10 +103,13 @@ impl Raft {
         }
     }
 
-    /// The index after which another member may still need the log. Every responsive member has the entries up to it, or is being sent a snapshot of them. `None` if this member does not lead, or if no member responds.
+    /// The index after which another member may still need the log. Every responsive member has the entries
+    /// up to it, or is being sent a snapshot of them. `None` if this member does not lead, or if no member
+    /// responds.
     pub fn needed_after(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        // Members that receive a snapshot count even while silent: if one call left them out, the host would drop the log, and a long transfer would be repeated.
+        // Members that receive a snapshot count even while silent: if one call left them out, the host would
+        // drop the log, and a long transfer would be repeated.
         let waiting = leader.progress.values().filter(|progress| {
             let responds = progress.active || progress.silent < self.state.config.election_ticks;
             responds || matches!(progress.flow, Flow::Snapshot { .. })

@@ -19,8 +19,8 @@ const HEAD: usize = 12;
 
 /// What a member finds on its disk when it starts: the outcome of all its [`Persist`]s.
 ///
-/// A file to which each [`Persist::encode`] is appended is a complete disk, and [`Stored::decode`] reads it. The guide
-/// ([`crate::guide`]) has one of 40 lines.
+/// A file to which each [`Persist::encode`] is appended is a complete disk, and [`Stored::decode`] reads it.
+/// The guide ([`crate::guide`]) has one of 40 lines.
 ///
 /// ```
 /// use raft::{Config, NodeId, Raft, Stored};
@@ -72,22 +72,25 @@ impl Stored {
         self.snapshot = Some(snapshot);
     }
 
-    /// The start of a member whose state machine is on a disk of its own. It has applied the log up to `applied`, where
-    /// the configuration was `conf_state`: both must be written with the state, and come from [`crate::Raft::snapshot`]
-    /// or [`crate::Raft::conf_state`]. If `snapshot` is newer than the state machine, install it first.
+    /// The start of a member whose state machine is on a disk of its own. It has applied the log up to
+    /// `applied`, where the configuration was `conf_state`: both must be written with the state, and come
+    /// from [`crate::Raft::snapshot`] or [`crate::Raft::conf_state`]. If `snapshot` is newer than the state
+    /// machine, install it first.
     pub fn restore_at(self, applied: Index, conf_state: ConfState) -> Restored {
         let begin = self.snapshot.map(|snapshot| snapshot.meta).unwrap_or_default();
         let snapshot = SnapshotMeta { conf_state, ..begin };
         Restored { hard_state: self.hard_state, snapshot, entries: self.entries, applied }
     }
 
-    /// Encodes the whole state as one record, with which a new file begins when the log before a snapshot is dropped.
+    /// Encodes the whole state as one record, with which a new file begins when the log before a snapshot is
+    /// dropped.
     pub fn encode(&self) -> Vec<u8> {
         record(self.snapshot.as_ref(), Some(&self.hard_state), &self.entries)
     }
 
-    /// Reads records that were written one after the other. Also returns the length of those that are whole: a crash may
-    /// have cut the last one, on which nothing depends yet, so cut the file there before anything is appended.
+    /// Reads records that were written one after the other. Also returns the length of those that are whole:
+    /// a crash may have cut the last one, on which nothing depends yet, so cut the file there before anything
+    /// is appended.
     ///
     /// # Errors
     /// If bytes before the last record were changed.
@@ -165,7 +168,8 @@ fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).expect("a write of less than 4 GiB").to_le_bytes()
 }
 
-/// The parts of the record with which `bytes` begin. If that record is incomplete or damaged, the error is the first offset at which another record could begin.
+/// The parts of the record with which `bytes` begin. If that record is incomplete or damaged, the error is
+/// the first offset at which another record could begin.
 fn parts(bytes: &[u8]) -> Result<&[u8], usize> {
     let (length, rest) = number(bytes).ok_or(1_usize)?;
     let (length_sum, rest) = number(rest).ok_or(1_usize)?;

@@ -23,8 +23,9 @@ impl VoteDelay {
         self.estimate = self.estimate.max(self.writing);
     }
 
-    /// Doubles the estimate, once per term, because a vote arrived after its election was abandoned. An election that
-    /// gets no response at all causes no backoff, so a cluster recovers quickly from a long partition.
+    /// Doubles the estimate, once per term, because a vote arrived after its election was abandoned. An
+    /// election that gets no response at all causes no backoff, so a cluster recovers quickly from a long
+    /// partition.
     pub(crate) fn back_off(&mut self, term: Term, election_ticks: u64) {
         if term > self.late_in {
             self.late_in = term;
@@ -32,8 +33,8 @@ impl VoteDelay {
         }
     }
 
-    /// Extends a randomized election timeout by one to three times the estimate. The random range grows too: two
-    /// candidates split the vote if one starts while the other is still writing.
+    /// Extends a randomized election timeout by one to three times the estimate. The random range grows too:
+    /// two candidates split the vote if one starts while the other is still writing.
     pub(crate) fn extend(&self, timeout: u64, election_ticks: u64) -> u64 {
         let estimate = self.estimate.min(MAX_DISK_DELAY.saturating_mul(election_ticks));
         let random = timeout.saturating_sub(election_ticks).min(election_ticks);
@@ -53,8 +54,8 @@ impl Latency {
     /// Counts a tick at which the member has the log up to `durable`, and the leader's log ends at `last`.
     /// `is_idle`: the leader's whole log is committed and on its own disk.
     ///
-    /// The estimate falls by at most one per tick. A single sample may be far too low, because timing can begin when the
-    /// entry is almost durable.
+    /// The estimate falls by at most one per tick. A single sample may be far too low, because timing can
+    /// begin when the entry is almost durable.
     pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool, election_ticks: u64) {
         match self.timed.take() {
             Some((index, age)) if durable < index => self.timed = Some((index, age + 1)),
@@ -79,8 +80,9 @@ impl Latency {
 /// The first and the longest pause between two offers to one member, in election timeouts.
 const OFFER_PAUSES: (u64, u64) = (4, 64);
 
-/// The transfers of leadership that this member has started by itself. Repeated offers to one member back off, also
-/// across terms, so that a successor that declines or returns the leadership rarely interrupts writes.
+/// The transfers of leadership that this member has started by itself. Repeated offers to one member back
+/// off, also across terms, so that a successor that declines or returns the leadership rarely interrupts
+/// writes.
 #[derive(Debug, Default)]
 pub(crate) struct Offers(BTreeMap<NodeId, Offer>);
 

@@ -70,7 +70,8 @@ pub enum EntryKind {
     ConfChange,
     /// An encoded `raftpb.ConfChangeV2`; empty bytes leave a joint configuration.
     ConfChangeV2,
-    /// A type with this number, below 128, that only later versions know. It goes through the log like any other entry; the state machine decides whether it can be applied.
+    /// A type with this number, below 128, that only later versions know. It goes through the log like any
+    /// other entry; the state machine decides whether it can be applied.
     Unknown(u8),
 }
 
@@ -134,7 +135,8 @@ pub struct HardState {
 }
 
 impl HardState {
-    /// True if a member may store this after `before`: its term never falls, and it never changes its vote within a term.
+    /// True if a member may store this after `before`: its term never falls, and it never changes its vote
+    /// within a term.
     pub fn may_follow(&self, before: &HardState) -> bool {
         self.term > before.term
             || self.term == before.term && (before.vote.is_none() || before.vote == self.vote)
@@ -184,8 +186,8 @@ pub struct Restored {
     pub hard_state: HardState,
     /// Where the log begins: `index` and `term` of the entry before the first of `entries`.
     ///
-    /// Its `conf_state` is the configuration at `applied`, which may be newer than the one at `index`: with an older one
-    /// this member would miss voters, and could elect itself without them.
+    /// Its `conf_state` is the configuration at `applied`, which may be newer than the one at `index`: with
+    /// an older one this member would miss voters, and could elect itself without them.
     pub snapshot: SnapshotMeta,
     /// The log after `snapshot.index`, without gaps.
     pub entries: Vec<Entry>,

@@ -1,5 +1,5 @@
-//! Messages that no correct member sends: of every type, with unusual values in every field, to members in every
-//! role. None causes a panic, and the cluster works afterwards.
+//! Messages that no correct member sends: of every type, with unusual values in every field, to members in
+//! every role. None causes a panic, and the cluster works afterwards.
 
 use crate::support::Cluster;
 use raft::*;
@@ -69,7 +69,8 @@ impl Target {
         Term(rng.number(&self.terms))
     }
 
-    /// One of `forms`, in which I is an index, T a term, N another number, and a digit that number. Or else arbitrary bytes.
+    /// One of `forms`, in which I is an index, T a term, N another number, and a digit that number. Or else
+    /// arbitrary bytes.
     fn context(&self, rng: &mut Rng, forms: &[&str]) -> Context {
         let form = rng.of(forms);
         let length = rng.of(&[0, 1, 7, 8, 8, 8, 9, 16, 300]);
@@ -196,8 +197,8 @@ fn change(rng: &mut Rng) -> ConfChangeV2 {
     ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }
 }
 
-/// Three voters, a learner, and a member without a configuration. Memory has few entries, so that logs and snapshots
-/// are sent.
+/// Three voters, a learner, and a member without a configuration. Memory has few entries, so that logs and
+/// snapshots are sent.
 fn cluster(rng: &mut Rng) -> Cluster {
     let conf_state = ConfState { learners: vec![NodeId(4)], ..ConfState::of((1..=3).map(NodeId)) };
     let pre_vote = !rng.one_in(4);
@@ -250,8 +251,8 @@ fn step_members(cluster: &mut Cluster, rng: &mut Rng) {
     cluster.trace.clear();
 }
 
-/// Delivers messages until there are none. Only proposals may circulate longer, between members that forged messages
-/// have made to follow each other.
+/// Delivers messages until there are none. Only proposals may circulate longer, between members that forged
+/// messages have made to follow each other.
 fn deliver(cluster: &mut Cluster) {
     let left = Cell::new(20_000);
     let wanted = |_: &Message| left.replace(left.get() - 1) > 0;
@@ -286,8 +287,8 @@ fn no_forged_message_crashes_a_member() {
     }
 }
 
-/// An unknown sender can start elections, and claim to lead: it may have been added while the receiver was away. Once
-/// it is silent, the members agree again.
+/// An unknown sender can start elections, and claim to lead: it may have been added while the receiver was
+/// away. Once it is silent, the members agree again.
 #[test]
 fn members_elect_a_leader_after_forged_messages() {
     for seed in 0..300 {
@@ -362,8 +363,8 @@ fn a_refusal_names_its_reason() {
     assert_eq!(refused(2, 0, echo(u64::MAX)), Some(Refusal::NeverSent));
 }
 
-/// A follower takes an unknown leader's entries only if its own leader is silent: that one may have been removed, and
-/// members added that this follower does not know.
+/// A follower takes an unknown leader's entries only if its own leader is silent: that one may have been
+/// removed, and members added that this follower does not know.
 #[test]
 fn an_unknown_leader_is_followed_only_after_the_known_one_is_silent() {
     let forged = |term| {

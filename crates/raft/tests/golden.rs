@@ -1,4 +1,5 @@
-//! Runs the scripts in `golden/`: commands, a line `---`, and the trace. `UPDATE_GOLDEN=1` rewrites the traces.
+//! Runs the scripts in `golden/`: commands, a line `---`, and the trace. `UPDATE_GOLDEN=1` rewrites the
+//! traces.
 //!
 //! ```text
 //! cluster voters=1,2,3 [learners=4] [outsiders=5] [pre_vote=off] [check_quorum=off] [window=2] [window_bytes=N]

@@ -1,5 +1,5 @@
-//! A program written against version 0.2: it names public items with their shapes, and runs a cluster. Within 0.2, it must go
-//! on compiling and working, unchanged.
+//! A program written against version 0.2: it names public items with their shapes, and runs a cluster. Within
+//! 0.2, it must go on compiling and working, unchanged.
 #![allow(dropping_copy_types, dropping_references, clippy::type_complexity)]
 
 use raft::codec::{self, DecodeError, Head};

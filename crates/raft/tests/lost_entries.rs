@@ -21,7 +21,8 @@ fn restore(cluster: &mut Cluster, id: u64, image: Disk) {
     cluster.start_from(NodeId(id), image, &|config| config.seed += 77);
 }
 
-/// Member 1 leads. "a" is committed by 1 and 2 while all others are cut off; then 2 is rolled back and learns of it.
+/// Member 1 leads. "a" is committed by 1 and 2 while all others are cut off; then 2 is rolled back and learns
+/// of it.
 fn rolled_back(voters: u64) -> Cluster {
     let mut cluster = Cluster::voters(voters);
     cluster.elect(1);
@@ -111,7 +112,8 @@ fn a_leader_that_does_not_resend_is_reported() {
     assert_eq!(cluster.raft(2).recovery(), Some(Recovery::Unsupported));
 }
 
-/// Each member has an image of another time, so some have entries that the rest lack, and any subset knows that it may have lost some.
+/// Each member has an image of another time, so some have entries that the rest lack, and any subset knows
+/// that it may have lost some.
 #[test]
 fn all_voters_together_elect_the_newest_log_however_many_have_lost_entries() {
     for voters in 1..=4_u64 {
@@ -163,7 +165,8 @@ fn a_recovering_member_votes_for_no_log_older_than_reported() {
     assert_eq!([2, 3].map(|id| cluster.raft(id).leader()), [None, None]);
 }
 
-/// Member 2 has an image from before member 4 was added. Members 1, 2 and 4 have committed "a", and 1 has lost it too.
+/// Member 2 has an image from before member 4 was added. Members 1, 2 and 4 have committed "a", and 1 has
+/// lost it too.
 #[test]
 fn a_member_that_lacks_a_change_of_the_voters_does_not_rely_on_the_former_ones() {
     let mut cluster = Cluster::new(&ConfState::of([1, 2, 3].map(NodeId)), &[4], |_| {});
@@ -206,7 +209,8 @@ fn a_heartbeat_does_not_commit_the_stale_entries_of_an_old_disk() {
     assert_eq!(cluster.texts(2), ["a"]);
 }
 
-/// Member 1 commits `old` entries with 2, and stops. 2 is rolled back, is elected by 3, and commits `new` entries.
+/// Member 1 commits `old` entries with 2, and stops. 2 is rolled back, is elected by 3, and commits `new`
+/// entries.
 fn diverged(old: usize, new: usize) -> Cluster {
     let mut cluster = Cluster::voters(3);
     cluster.elect(1);
@@ -278,8 +282,9 @@ fn a_conflict_with_an_unknown_sender_or_an_earlier_term_stops_no_member() {
     }
 }
 
-/// Member 2 is elected twice in term 2, and is rolled back in between. Member 1 has `before` entries of term 1 and `old`
-/// entries of term 2 from the first time, and is down. The others have `new` entries from the second time.
+/// Member 2 is elected twice in term 2, and is rolled back in between. Member 1 has `before` entries of term
+/// 1 and `old` entries of term 2 from the first time, and is down. The others have `new` entries from the
+/// second time.
 fn two_leaders_of_a_term(before: usize, old: usize, new: usize) -> Cluster {
     let mut cluster = Cluster::voters(3);
     (1..=3).for_each(|id| cluster.restart_comparing(id));
@@ -357,7 +362,8 @@ fn life(voters: u64, terms: u64, entries: usize, text: &str) -> Cluster {
     cluster
 }
 
-/// Member 1 has the disk of an earlier cluster with the same IDs. Its last term is higher, so it wins the first election.
+/// Member 1 has the disk of an earlier cluster with the same IDs. Its last term is higher, so it wins the
+/// first election.
 #[test]
 fn a_majority_outlasts_a_leader_with_the_disk_of_another_cluster() {
     for (voters, terms, old, new) in [(3, 3, 1, 20), (3, 5, 30, 2), (3, 2, 5, 5), (5, 4, 3, 20)] {

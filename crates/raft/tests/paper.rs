@@ -1,6 +1,6 @@
-//! The claims of the Raft paper ("In search of an understandable consensus algorithm", extended version), sections 5
-//! and 8, and of the thesis, chapters 3, 4, 6.4 and 9.6. Each has one test, named after its section. Longer sequences
-//! are golden scripts; the list at the end names them.
+//! The claims of the Raft paper ("In search of an understandable consensus algorithm", extended version),
+//! sections 5 and 8, and of the thesis, chapters 3, 4, 6.4 and 9.6. Each has one test, named after its
+//! section. Longer sequences are golden scripts; the list at the end names them.
 
 use crate::support::Cluster;
 use raft::*;
@@ -573,6 +573,6 @@ fn thesis_9_6_a_pre_vote_changes_no_term() {
 
 // Golden scripts: 5.4.2 figure 8 (an_entry_of_an_earlier_term...), 3.8 (a_vote_leaves...,
 // a_late_disk_acknowledgement..., a_restart...), 3.10 (leadership_is_transferred..., a_transfer_...), 4.2.1
-// (a_learner_...), 4.2.2 (a_leader_that_removed_itself...), 4.3 (a_change_of_several..., the_next_leader...), 6.2
-// (a_leader_that_hears_no_quorum...), 6.4 (reads_..., a_late_echo...), 9.6 (a_pre_vote..., a_member_stuck...), 10.2.1
-// (a_leader_counts_itself...).
+// (a_learner_...), 4.2.2 (a_leader_that_removed_itself...), 4.3 (a_change_of_several..., the_next_leader...),
+// 6.2 (a_leader_that_hears_no_quorum...), 6.4 (reads_..., a_late_echo...), 9.6 (a_pre_vote...,
+// a_member_stuck...), 10.2.1 (a_leader_counts_itself...).

@@ -1,4 +1,5 @@
-//! A follower that forms a quorum with the leader reads and commits in one round trip, and no other member does.
+//! A follower that forms a quorum with the leader reads and commits in one round trip, and no other member
+//! does.
 
 use crate::support::Cluster;
 use raft::*;

@@ -1,5 +1,5 @@
-//! Runs the store of `examples/kv` with a process for each member. Clients write over HTTP while a leader is killed,
-//! a member joins, another is removed, and all stop at once.
+//! Runs the store of `examples/kv` with a process for each member. Clients write over HTTP while a leader is
+//! killed, a member joins, another is removed, and all stop at once.
 #![allow(clippy::disallowed_methods)] // Processes, threads and deadlines.
 
 use std::collections::BTreeMap;

@@ -5,9 +5,9 @@
 //! queue work WORKER     works on them, one after the other, and waits for more
 //! ```
 //!
-//! ETCD is etcd's address. An item is a key, and so is the claim of its worker, which lasts as long as the worker's lease:
-//! if that one dies, another takes the item up. What comes of it is written together with the removal of the item, by whoever
-//! still has the claim, so that it happens once even if two have worked.
+//! ETCD is etcd's address. An item is a key, and so is the claim of its worker, which lasts as long as the
+//! worker's lease: if that one dies, another takes the item up. What comes of it is written together with the
+//! removal of the item, by whoever still has the claim, so that it happens once even if two have worked.
 //!
 //! ```text
 //! queue/items/ID      the text
@@ -39,7 +39,8 @@ struct Item {
     claimed: i64,
 }
 
-/// Takes the oldest item that nobody works on. If there is none, tells from which revision on to wait for one.
+/// Takes the oldest item that nobody works on. If there is none, tells from which revision on to wait for
+/// one.
 async fn take(client: &mut Client, lease: i64, worker: &str) -> Result<Result<Item, i64>, Error> {
     let oldest =
         GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend).with_limit(WINDOW);
@@ -96,8 +97,8 @@ async fn work(client: &mut Client, worker: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns when an item was added, or a claim has expired. A watch that cannot go on, say since changes were compacted,
-/// returns as well: then it is time to look again.
+/// Returns when an item was added, or a claim has expired. A watch that cannot go on, say since changes were
+/// compacted, returns as well: then it is time to look again.
 async fn wait_for_items(client: &mut Client, revision: i64, mut lost: Receiver<bool>) -> Result<(), Error> {
     let options = WatchOptions::new().with_prefix().with_start_revision(revision);
     let mut changes = client.watch("queue/", Some(options)).await?;

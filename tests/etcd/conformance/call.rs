@@ -20,8 +20,8 @@ use crate::pair::{MEMBER, TestedSystem};
 /// A request without an answer for this long counts as a difference.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The two systems choose different ids for leases. A sequence uses numbers from here on instead, which are replaced
-/// by each system's own ids in requests, and back in answers.
+/// The two systems choose different ids for leases. A sequence uses numbers from here on instead, which are
+/// replaced by each system's own ids in requests, and back in answers.
 pub(crate) const SERVER_CHOSEN: i64 = 0x5eed_0000_0000_0000;
 
 /// A request and its kind.
@@ -95,8 +95,8 @@ impl Side {
         self.channels[self.at].clone()
     }
 
-    /// The connection for a stream of watchers. Its member first catches up, since the start revision of a watcher
-    /// would otherwise depend on its progress.
+    /// The connection for a stream of watchers. Its member first catches up, since the start revision of a
+    /// watcher would otherwise depend on its progress.
     pub(crate) fn channel_of(&self, stream: usize) -> Channel {
         self.channels[stream % self.channels.len()].clone()
     }

@@ -46,7 +46,8 @@ pub(crate) fn run(rules: &Rules) -> Result<Report> {
 
 fn run_part(part: Vec<Line>, rules: &Rules) -> Result<Report> {
     let mut report = Report::default();
-    // A cluster refuses new members until its members have been connected for five seconds, each by its own clock.
+    // A cluster refuses new members until its members have been connected for five seconds, each by its own
+    // clock.
     let flags: &[&str] = if pair::members() > 1 { &["--strict-reconfig-check=false"] } else { &[] };
     let pair = Pair::start(flags)?;
     let mut etcd = Side::new(&pair.etcd)?;
@@ -264,8 +265,8 @@ fn flatten(place: &str, value: &Value, fields: &mut Fields) {
     }
 }
 
-/// Removes the numbers from words such as `took = 1.5ms` and `remaining(599s)`, and sorts the keys of a lease, which
-/// etcd lists in the random order of a map.
+/// Removes the numbers from words such as `took = 1.5ms` and `remaining(599s)`, and sorts the keys of a
+/// lease, which etcd lists in the random order of a map.
 fn without_chance(line: &str) -> String {
     let mut line = line.to_owned();
     for (marker, end) in [("took = ", None), ("took ", None), ("remaining(", Some("s)"))] {

@@ -1,5 +1,5 @@
-//! Compares the results of etcd's alerts and dashboards: Prometheus scrapes both servers while they get the same
-//! calls, and answers the queries of etcd's own rules and panels (`queries.json`) for each of them.
+//! Compares the results of etcd's alerts and dashboards: Prometheus scrapes both servers while they get the
+//! same calls, and answers the queries of etcd's own rules and panels (`queries.json`) for each of them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,7 +31,8 @@ const TIMES: [&str; 4] = [
 /// Both servers run without fsync here, and etcd then has no such observations.
 const SYNCS: [&str; 2] = ["etcdHighFsyncDurations", "walFsync"];
 
-/// Panels whose numbers must be equal, and those that may differ a little, since the scrapes are not simultaneous.
+/// Panels whose numbers must be equal, and those that may differ a little, since the scrapes are not
+/// simultaneous.
 const SAME: [&str; 5] = ["up", "watchStreams", "leaseStreams", "leaderElections", "raftProposals"];
 const NEAR: [&str; 2] = ["rpcRate", "rpcFailedRate"];
 

@@ -1,5 +1,5 @@
-//! Requests that random sequences would not contain: numbers at the limits of their types, and answers that are too
-//! long for one message.
+//! Requests that random sequences would not contain: numbers at the limits of their types, and answers that
+//! are too long for one message.
 
 use api::etcdserverpb::*;
 

@@ -1,7 +1,7 @@
 //! Turns an answer into a list of named values, so that answers can be compared and differences printed.
 //!
-//! The `Debug` form of generated messages has all fields, also those of later versions. It is parsed here, so no
-//! field can be missing from a comparison.
+//! The `Debug` form of generated messages has all fields, also those of later versions. It is parsed here, so
+//! no field can be missing from a comparison.
 
 use std::fmt::Debug;
 
@@ -33,8 +33,8 @@ pub(crate) fn of(message: &impl Debug) -> Fields {
         match rest.chars().last() {
             Some('{' | '(') if !rest.ends_with('"') => {
                 let of_type = rest.trim_end_matches(['{', '(']).trim();
-                // Only the names of the message and of the members of a union are kept. The name of a field's type
-                // would repeat that of the field.
+                // Only the names of the message and of the members of a union are kept. The name of a field's
+                // type would repeat that of the field.
                 if step.is_empty() && of_type != "Some" && (path.is_empty() || rest.ends_with('(')) {
                     step = of_type.to_owned();
                 }
@@ -80,7 +80,8 @@ fn join(path: &[(String, Option<usize>)], last: &str) -> String {
     joined
 }
 
-/// Tests this module. It is called before each run, since this target has a main function instead of a test harness.
+/// Tests this module. It is called before each run, since this target has a main function instead of a test
+/// harness.
 pub(crate) fn check() {
     use api::etcdserverpb::response_op::Response;
     use api::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse};

@@ -1,5 +1,5 @@
-//! Generates random requests on few keys, at revisions around the current and the compacted one. Some of them are
-//! invalid.
+//! Generates random requests on few keys, at revisions around the current and the compacted one. Some of them
+//! are invalid.
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
@@ -13,8 +13,8 @@ use crate::edges;
 use crate::pair;
 use crate::sequence::Known;
 
-/// Few keys, including the smallest and the largest one. There are six at most, since etcd 3.5 sorts longer lists
-/// without keeping the order of equal items.
+/// Few keys, including the smallest and the largest one. There are six at most, since etcd 3.5 sorts longer
+/// lists without keeping the order of equal items.
 const KEYS: [&[u8]; 6] = [b"a", b"aa", b"b", b"c", b"\0", b"\xff"];
 
 /// Range ends that give prefixes, open ranges, empty ranges and inverted ones.
@@ -34,8 +34,8 @@ pub(crate) struct Generator {
     rng: Random,
     /// Fixed requests that come before the random ones.
     script: std::vec::IntoIter<Call>,
-    /// Ids that the systems choose differ, and so do the hashes of keys with such leases. So a sequence has either
-    /// such ids or hashes.
+    /// Ids that the systems choose differ, and so do the hashes of keys with such leases. So a sequence has
+    /// either such ids or hashes.
     attach_server_chosen: bool,
     /// The remaining number of watchers.
     watches: usize,
@@ -90,8 +90,8 @@ impl Generator {
             "range" => {
                 let mut request = self.range(known);
                 if self.rng.percent(2) {
-                    // An unknown sort order. An unknown sort target would crash etcd 3.5.1, and in a transaction the
-                    // two versions would diverge.
+                    // An unknown sort order. An unknown sort target would crash etcd 3.5.1, and in a
+                    // transaction the two versions would diverge.
                     request.sort_order = self.rng.pick(&[3, -1]);
                     request.revision = 0;
                 }
@@ -210,8 +210,8 @@ impl Generator {
 
     fn value(&mut self) -> Bytes {
         let size = match self.rng.below(60) {
-            // Sizes around the limit. The limit applies to the logged request with its id, whose length depends on
-            // the member's id, and these differ between two clusters.
+            // Sizes around the limit. The limit applies to the logged request with its id, whose length
+            // depends on the member's id, and these differ between two clusters.
             0 if pair::members() > 1 => LARGE - 256 - self.rng.below(64),
             0 => LARGE - self.rng.below(64),
             1 => LARGE + self.rng.below(1000),

@@ -17,8 +17,8 @@ const SCRIPT: &str = include_str!("json.txt");
 /// The longest time for an answer.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fields that may differ: positions in raft's log, which depend on the start, sizes of the storage engine, and
-/// versions.
+/// Fields that may differ: positions in raft's log, which depend on the start, sizes of the storage engine,
+/// and versions.
 const OWN: [&str; 10] = [
     "raft_term",
     "raftTerm",

@@ -3,17 +3,18 @@
 //! There are six parts:
 //!
 //! - `commands.txt` has etcdctl command lines, whose output and exit codes must be equal.
-//! - Sequences are some hundred random requests each over gRPC. Every field of every answer and error must be equal.
+//! - Sequences are some hundred random requests each over gRPC. Every field of every answer and error must be
+//!   equal.
 //! - `json.txt` has requests to the JSON gateway.
 //! - Raw HTTP/1.1 and WebSocket exchanges must have the same headers, chunks and frames.
 //! - The metrics after the same calls must be equal.
 //! - The results of etcd's alerts and dashboards must be equal. This part runs with `--prometheus BINARY`.
 //!
-//! `differences.txt` has the allowed differences, each with its reason. Any other difference fails, and rules that
-//! were not needed are reported.
+//! `differences.txt` has the allowed differences, each with its reason. Any other difference fails, and rules
+//! that were not needed are reported.
 //!
-//! With `CAIRN_TEST_MEMBERS=3` both systems are clusters, and each request goes to the next member. Ids and URLs of
-//! members are then hidden, and `differences-cluster.txt` allows some more differences.
+//! With `CAIRN_TEST_MEMBERS=3` both systems are clusters, and each request goes to the next member. Ids and
+//! URLs of members are then hidden, and `differences-cluster.txt` allows some more differences.
 //!
 //! `scripts/test/system exec conformance` runs all parts. All of them need etcd in `CAIRN_ETCD_BIN_DIR`.
 

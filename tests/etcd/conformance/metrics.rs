@@ -1,5 +1,5 @@
-//! Compares the metrics of both servers after the same calls: names, types, labels, buckets and values must be equal,
-//! except for those in `differences.txt`.
+//! Compares the metrics of both servers after the same calls: names, types, labels, buckets and values must
+//! be equal, except for those in `differences.txt`.
 
 use anyhow::{Context as _, Result};
 use tests::support::get;
@@ -31,7 +31,8 @@ pub(crate) async fn run(rules: &Rules) -> Result<usize> {
     Ok(differences.len())
 }
 
-/// The metrics at `/metrics`. Only the bounds of buckets are compared, since durations differ from run to run.
+/// The metrics at `/metrics`. Only the bounds of buckets are compared, since durations differ from run to
+/// run.
 fn scrape(system: &TestedSystem) -> Result<Fields> {
     let port = system.endpoints[0].rsplit_once(':').context("a port")?.1.parse()?;
     let mut fields = Fields::new();

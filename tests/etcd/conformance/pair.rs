@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 use tests::{Cluster, Plan, Proxy, Server, System, connect, wait_for};
 
-/// These flags give lone members the same ids and member lists. Nobody connects to these URLs; the members listen on
-/// others.
+/// These flags give lone members the same ids and member lists. Nobody connects to these URLs; the members
+/// listen on others.
 const IDENTITY: [&str; 6] = [
     "--initial-advertise-peer-urls",
     "http://127.0.0.1:2380",
@@ -21,8 +21,8 @@ const IDENTITY: [&str; 6] = [
 /// Without fsync, since no data has to survive, and with passwords that are hashed quickly.
 const QUICK: [&str; 3] = ["--unsafe-no-fsync", "--bcrypt-cost", "4"];
 
-/// The URLs of clusters are real, so the ids and URLs of their members differ between the two systems. They are
-/// replaced by these numbers, one for each member, from 0.
+/// The URLs of clusters are real, so the ids and URLs of their members differ between the two systems. They
+/// are replaced by these numbers, one for each member, from 0.
 pub(crate) const MEMBER: u64 = 0x5eed_1000_0000_0000;
 
 /// Real etcd and Cairn, both new and empty. They stop when this is dropped.
@@ -156,8 +156,8 @@ async fn system(plan: Plan) -> Result<(TestedSystem, Cluster)> {
         wait_for("the first member leads", async || (cluster.leader().await.ok()? == 0).then_some(()))
             .await?;
     }
-    // The start is complete when every member has published its attributes and the cluster version is set. Before
-    // that, log indexes would differ.
+    // The start is complete when every member has published its attributes and the cluster version is set.
+    // Before that, log indexes would differ.
     let mut client = cluster.client(&indexes).await?;
     wait_for("all members are known", async || {
         let list = client.member_list().await.ok()?;
@@ -187,8 +187,8 @@ async fn system(plan: Plan) -> Result<(TestedSystem, Cluster)> {
 /// The error for a request without a token if authentication is enabled.
 const NOBODY: &str = "etcdserver: user name is empty";
 
-/// Waits until a member has applied all acknowledged writes. Otherwise its serializable answers could lag, in each
-/// system differently.
+/// Waits until a member has applied all acknowledged writes. Otherwise its serializable answers could lag, in
+/// each system differently.
 pub(crate) async fn catch_up(endpoint: &str) -> Result<()> {
     match connect(&[endpoint.to_owned()], tests::TIMEOUT).await?.get("?", None).await {
         // With authentication enabled the read is refused, but only after the read round.

@@ -95,8 +95,8 @@ impl Rules {
             .collect()
     }
 
-    /// Sorts the fields of lists without a defined order by names and values, and removes the indexes, since items
-    /// may have different fields.
+    /// Sorts the fields of lists without a defined order by names and values, and removes the indexes, since
+    /// items may have different fields.
     fn sorted(&self, fields: &Fields) -> Fields {
         let mut fields = fields.clone();
         for rule in self.0.iter().filter(|rule| matches!(rule.allows, Allows::Order)) {

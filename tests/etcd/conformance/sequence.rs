@@ -19,8 +19,8 @@ use crate::watching::{ALL_EVENTS, Stream, Watcher};
 /// Small limits, so that small requests exceed them.
 const FLAGS: [&str; 4] = ["--max-request-bytes", "4096", "--max-txn-ops", "8"];
 
-/// How long a watch stream is observed after the client has closed its side. This must stay far below the minute after
-/// which Cairn clears a `NOSPACE` alarm by itself.
+/// How long a watch stream is observed after the client has closed its side. This must stay far below the
+/// minute after which Cairn clears a `NOSPACE` alarm by itself.
 const OPEN_AFTER_CLOSE: Duration = Duration::from_millis(500);
 
 /// A step that lasts so long may let a short lease expire in one system only, or make remaining TTLs differ.
@@ -31,7 +31,8 @@ const STALL: Duration = Duration::from_secs(1);
 pub(crate) struct Known {
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
-    /// A key was deleted at the compacted revision. etcd 3.5.1 removes that tombstone, later versions keep it.
+    /// A key was deleted at the compacted revision. etcd 3.5.1 removes that tombstone, later versions keep
+    /// it.
     pub(crate) tombstones_at_compacted: bool,
     /// Streams on which a compaction has canceled a watcher. etcd 3.7 sends no progress there any more.
     pub(crate) without_progress: BTreeSet<usize>,
@@ -44,8 +45,8 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// True if both versions answer a progress request. etcd 3.5 always does. etcd 3.7 does not without watchers, or
-    /// while a watcher may still read the history or waits for a future revision.
+    /// True if both versions answer a progress request. etcd 3.5 always does. etcd 3.7 does not without
+    /// watchers, or while a watcher may still read the history or waits for a future revision.
     pub(crate) fn tells_progress(&self, stream: usize) -> bool {
         if self.without_progress.contains(&stream) {
             return false;
@@ -80,8 +81,8 @@ struct Run<'a> {
     known: Known,
 }
 
-/// Runs the sequence of a seed. etcd's lease clock cannot be controlled, so a difference in leases after a stall does not
-/// count unless it occurs three times.
+/// Runs the sequence of a seed. etcd's lease clock cannot be controlled, so a difference in leases after a
+/// stall does not count unless it occurs three times.
 pub(crate) async fn run(
     route: Route,
     seed: u64,
@@ -132,9 +133,9 @@ async fn run_once(route: Route, seed: u64, operations: usize, rules: &Rules, tal
     Ok(Report { operations, divergence: None })
 }
 
-/// Members of etcd up to 3.5 skip the reads of a transaction if they do not answer it. A read at a compacted or
-/// future revision then makes the transaction fail on one member only, and their data differs from then on. So such
-/// transactions read at the current revision here.
+/// Members of etcd up to 3.5 skip the reads of a transaction if they do not answer it. A read at a compacted
+/// or future revision then makes the transaction fail on one member only, and their data differs from then
+/// on. So such transactions read at the current revision here.
 fn askable(mut call: Call) -> Call {
     fn read_now(txn: &mut TxnRequest) {
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -179,7 +180,8 @@ impl Run<'_> {
             _ => {
                 let mut differences = Vec::new();
                 if let Call::Compact(_) = call {
-                    // One system could cancel a lagging watcher, while the other one has already sent its events.
+                    // One system could cancel a lagging watcher, while the other one has already sent its
+                    // events.
                     differences = self.compare_watchers().await;
                     let behind = self.known.watchers.iter().filter(|watcher| watcher.behind);
                     let behind: Vec<(usize, i64)> =
@@ -191,8 +193,8 @@ impl Run<'_> {
                 // The other members of a cluster compact in the background.
                 let removing = self.known.compacting || pair::members() > 1 && self.known.compacted > 0;
                 if matches!(call, Call::HashKv(_)) && removing {
-                    // Without live keys, etcd's hash depends on the progress of the compaction. A second compaction
-                    // is refused, but only after the first one has finished.
+                    // Without live keys, etcd's hash depends on the progress of the compaction. A second
+                    // compaction is refused, but only after the first one has finished.
                     let revision = self.known.compacted;
                     let (_, found) =
                         self.send(&Call::Compact(CompactionRequest { revision, physical: true })).await;
@@ -256,8 +258,8 @@ impl Run<'_> {
         }
     }
 
-    /// etcd 3.5 has no `RangeStream`, so its answer is compared with that of `Range`. If both systems are etcd, which
-    /// counts differently there, their answers are compared with each other.
+    /// etcd 3.5 has no `RangeStream`, so its answer is compared with that of `Range`. If both systems are
+    /// etcd, which counts differently there, their answers are compared with each other.
     async fn stream(&self, request: &RangeRequest, whole: &Fields) -> Vec<Difference> {
         let told = async |side: &Side| match side.range_stream(request.clone()).await {
             Ok(answer) => Some(side.hide(fields::of(&answer))),

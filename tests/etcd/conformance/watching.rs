@@ -1,8 +1,9 @@
 //! The streams of watchers to both systems, with the received and the expected responses.
 //!
-//! Each system decides when it sends events, and how it combines them to messages. So messages cannot be compared
-//! directly. A watcher of all keys from the first revision on knows all events, from which follows how many each
-//! other watcher must get. Once both systems have sent these, the events of each watcher are compared one by one.
+//! Each system decides when it sends events, and how it combines them to messages. So messages cannot be
+//! compared directly. A watcher of all keys from the first revision on knows all events, from which follows
+//! how many each other watcher must get. Once both systems have sent these, the events of each watcher are
+//! compared one by one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -182,8 +183,9 @@ impl Stream {
         by_watcher
     }
 
-    /// The first violation of rules that hold for any combination of events: revisions only grow, no header is older
-    /// than its events, and none is newer than a later event, which a client that resumes from the header would miss.
+    /// The first violation of rules that hold for any combination of events: revisions only grow, no header
+    /// is older than its events, and none is newer than a later event, which a client that resumes from the
+    /// header would miss.
     pub(crate) fn disorder(&self) -> Option<String> {
         let mut told: BTreeMap<i64, i64> = BTreeMap::new();
         for answer in self.seen.answers().iter() {
@@ -253,8 +255,8 @@ impl Watcher {
         !self.doomed && !filtered && inside && modified(event) >= self.start
     }
 
-    /// etcd may read history for a new watcher before it has recorded that `prev_kv` was requested. Events without it
-    /// are then not compared.
+    /// etcd may read history for a new watcher before it has recorded that `prev_kv` was requested. Events
+    /// without it are then not compared.
     pub(crate) fn ignore_racy_prev_kv(&self, both: &mut [BTreeMap<i64, Vec<Fields>>; 2]) {
         const BEFORE: &str = "Event.prev_kv";
         if !self.request.prev_kv || self.request.start_revision == 0 {
@@ -270,8 +272,8 @@ impl Watcher {
     }
 }
 
-/// A progress notification for one watcher. Their number depends on timing, and Cairn sends more after a progress request.
-/// Clients may choose negative IDs, and only -1 stands for the stream.
+/// A progress notification for one watcher. Their number depends on timing, and Cairn sends more after a
+/// progress request. Clients may choose negative IDs, and only -1 stands for the stream.
 fn is_unrequested_progress(answer: &WatchResponse) -> bool {
     answer.watch_id != -1 && answer.events.is_empty() && !answer.created && !answer.canceled
 }

@@ -1,7 +1,7 @@
 //! Compares raw HTTP/1.1 and WebSocket exchanges: status lines, headers, chunks and frames.
 //!
-//! Small clients parse only what etcd sends, not all that the standards allow. Each response becomes a list of lines, and
-//! [`LISTED`] has the lines that may differ. `json.rs` compares the contents.
+//! Small clients parse only what etcd sends, not all that the standards allow. Each response becomes a list
+//! of lines, and [`LISTED`] has the lines that may differ. `json.rs` compares the contents.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::pair::Pair;
 
-/// The differences in `tests/reference.md`: a part of the case's name, and the starts of lines that only etcd (-) or only
-/// Cairn (+) sends.
+/// The differences in `tests/reference.md`: a part of the case's name, and the starts of lines that only etcd
+/// (-) or only Cairn (+) sends.
 const LISTED: &[(&str, &[&str])] = &[
     ("range of a long", WITH_LENGTH),
     ("trailers", WITH_LENGTH),

@@ -1,4 +1,5 @@
-//! Runs command lines of a client, and replaces ids, addresses and files in its output, which differ between servers.
+//! Runs command lines of a client, and replaces ids, addresses and files in its output, which differ between
+//! servers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,8 @@ pub(crate) fn link(directory: &Path, name: &str) -> Result<PathBuf> {
 }
 
 impl Client {
-    /// Starts a new server for the binary under test, called as `etcdctl`, or for the `etcdctl` in `directory`.
+    /// Starts a new server for the binary under test, called as `etcdctl`, or for the `etcdctl` in
+    /// `directory`.
     pub(crate) fn start(directory: Option<&Path>, is_etcd: bool) -> Result<Client> {
         let files = tempfile::tempdir()?;
         let data = tempfile::tempdir()?;

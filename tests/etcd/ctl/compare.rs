@@ -1,5 +1,5 @@
-//! Runs all command lines of the conformance suite with etcd's client and with Cairn's, each with a server of its
-//! own.
+//! Runs all command lines of the conformance suite with etcd's client and with Cairn's, each with a server of
+//! its own.
 
 use anyhow::Result;
 use tests::support::with_each;
@@ -9,12 +9,13 @@ use tests::commands::{Line, read};
 
 const SCRIPT: &str = include_str!("../conformance/commands.txt");
 
-/// Lines whose numbers differ from run to run: sizes, times, hashes of ids, and the widths of tables with them.
+/// Lines whose numbers differ from run to run: sizes, times, hashes of ids, and the widths of tables with
+/// them.
 const VARYING: [&str; 6] =
     ["endpoint status", "endpoint health", "endpoint hashkv", "defrag", "check", "lease timetolive"];
 
-/// Lines with lists in a random order: members by their ids, and the keys of a lease in the order of a map of etcd.
-/// Only the items can be compared.
+/// Lines with lists in a random order: members by their ids, and the keys of a lease in the order of a map of
+/// etcd. Only the items can be compared.
 const UNORDERED: [&str; 2] = ["member", "lease timetolive"];
 
 /// Intended differences: the beginning of the line, and the reason.

@@ -1,5 +1,5 @@
-//! Compares the output of some command lines with a file, also on machines without etcd. `UPDATE_GOLDEN=1` rewrites
-//! the file.
+//! Compares the output of some command lines with a file, also on machines without etcd. `UPDATE_GOLDEN=1`
+//! rewrites the file.
 
 use std::path::Path;
 use std::process::Command;

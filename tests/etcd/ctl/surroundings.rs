@@ -1,4 +1,5 @@
-//! What people's surroundings do to `etcdctl`: jobs that run again, quotes in variables, ports with TLS, readers that go away.
+//! What people's surroundings do to `etcdctl`: jobs that run again, quotes in variables, ports with TLS,
+//! readers that go away.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
@@ -23,7 +24,8 @@ fn succeeds(endpoint: &str, line: &str) -> Result<String> {
     Ok(String::from_utf8(stdout)?)
 }
 
-/// The chart's job does so, and Kubernetes may run it any number of times, from wherever an earlier one was ended.
+/// The chart's job does so, and Kubernetes may run it any number of times, from wherever an earlier one was
+/// ended.
 #[test]
 fn one_command_turns_authentication_on_however_often_it_runs() -> Result<()> {
     const ENABLE: &str = "auth enable --user=root:secret";

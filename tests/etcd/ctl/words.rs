@@ -1,4 +1,5 @@
-//! Gives generated lines to `txn` and `watch --interactive` of both programs. They must send the same requests, or fail alike.
+//! Gives generated lines to `txn` and `watch --interactive` of both programs. They must send the same
+//! requests, or fail alike.
 //!
 //! The server refuses each request with its decoded form as the reason, which the programs then print.
 

@@ -1,4 +1,5 @@
-//! Draws requests of every kind that reaches the log. Names, keys and IDs come from small sets, so about half are refused.
+//! Draws requests of every kind that reaches the log. Names, keys and IDs come from small sets, so about half
+//! are refused.
 
 use std::fmt::Debug;
 
@@ -36,8 +37,8 @@ pub(crate) struct Request {
     pub(crate) path: &'static str,
     pub(crate) message: Vec<u8>,
     pub(crate) text: String,
-    /// If etcd logs it, a bug in this release splits or stops etcd's own members (`docs/reference/clusters.md`). So it goes to Cairn,
-    /// which must keep it out of the log.
+    /// If etcd logs it, a bug in this release splits or stops etcd's own members
+    /// (`docs/reference/clusters.md`). So it goes to Cairn, which must keep it out of the log.
     pub(crate) meets_bug: bool,
 }
 
@@ -85,7 +86,8 @@ impl<'a> Generator<'a> {
         ];
         let mut requests = self.random.weighted(&kinds)(self);
         if self.random.one_in(20) {
-            // Unknown fields, which etcd up to 3.6 copies into the log: a number, and a group with the end of another.
+            // Unknown fields, which etcd up to 3.6 copies into the log: a number, and a group with the end of
+            // another.
             let unknown = self.random.pick(&[&[0x78, 1][..], &[0x7b, 0x74]]);
             requests[0].message.extend(unknown);
             requests[0].text += &format!(" and the bytes {unknown:x?}");
@@ -130,8 +132,8 @@ impl<'a> Generator<'a> {
             7..=9 => vec![add(true), add(!self.has_room_for_voter)],
             10 if self.has_room_for_voter => vec![add(false)],
             10..=14 => vec![of(MemberRemoveRequest { id })],
-            // If the member is removed later, etcd 3.6 skips the update when it replays its log, and may then decide later changes
-            // otherwise than before. 3.6.0 panics instead.
+            // If the member is removed later, etcd 3.6 skips the update when it replays its log, and may then
+            // decide later changes otherwise than before. 3.6.0 panics instead.
             15..=16 if !self.has_etcd_3_6 => {
                 let makes_voter = is_learner && self.etcd < (3, 5, 31);
                 let panics = url == NO_URL;
@@ -239,7 +241,8 @@ impl<'a> Generator<'a> {
             let raised = self.random.pick(alarms);
             return vec![request(AlarmAction::Deactivate, raised.member_id, raised.alarm)];
         }
-        // Up to 3.5, etcd's members forget one kind of alarm when the other is raised or ends, until they restart.
+        // Up to 3.5, etcd's members forget one kind of alarm when the other is raised or ends, until they
+        // restart.
         let kind = match alarms.first() {
             Some(raised) if self.etcd < (3, 6, 0) => raised.alarm,
             _ => self.random.pick(&[0, 1, 1, 2, 7]),
@@ -355,8 +358,8 @@ impl<'a> Generator<'a> {
     fn downgrade(&mut self) -> Vec<Request> {
         let request =
             |action: DowngradeAction, version| of(DowngradeRequest { action: action.into(), version });
-        // Beside etcd 3.5, every target is refused, since Cairn shares no cluster with 3.4. Just after an upgrade the cluster's version
-        // is still 3.4, and etcd would accept 3.3 and then exit.
+        // Beside etcd 3.5, every target is refused, since Cairn shares no cluster with 3.4. Just after an
+        // upgrade the cluster's version is still 3.4, and etcd would accept 3.3 and then exit.
         let lower = if self.etcd < (3, 6, 0) { 2 } else { self.etcd.1 - 1 };
         let version = format!("3.{}", self.random.pick(&[lower, lower, self.etcd.1, 9]));
         let action =

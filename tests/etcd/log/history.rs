@@ -164,7 +164,8 @@ impl History {
         // It has received etcd's log, and no etcd is left to ask about it.
         self.move_leader(3).await?;
         all.push(self.join().await.context("a member that joins after the last etcd")?);
-        // All stop at one index. A member that is behind would get snapshots, and two in a row make etcd panic (its issue 18055).
+        // All stop at one index. A member that is behind would get snapshots, and two in a row make etcd
+        // panic (its issue 18055).
         all.iter().try_for_each(|index| self.stop(*index))?;
         for &index in &all {
             let export = ["migrate", "export", "--in-place", "--data-dir"];
@@ -333,7 +334,8 @@ impl History {
         }
     }
 
-    /// Waits until all running members have applied the same entries, and requires that they have the same state.
+    /// Waits until all running members have applied the same entries, and requires that they have the same
+    /// state.
     async fn compare(&mut self) -> Result<()> {
         let mut trouble = String::new();
         let read = wait_for("all members have applied the same entries", async || {

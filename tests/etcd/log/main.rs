@@ -1,10 +1,13 @@
-//! After the same entry, a member of Cairn has the same members, users, roles, leases, alarms and keys as a member of etcd.
+//! After the same entry, a member of Cairn has the same members, users, roles, leases, alarms and keys as a
+//! member of etcd.
 //!
-//! The conformance suite compares responses, so it never sees an entry that etcd logs and then refuses. This one sends generated
-//! requests to one cluster of both servers, and compares the whole state of its members after each.
+//! The conformance suite compares responses, so it never sees an entry that etcd logs and then refuses. This
+//! one sends generated requests to one cluster of both servers, and compares the whole state of its members
+//! after each.
 //!
-//! `CAIRN_TEST_HISTORIES` names the histories by their releases of etcd, which `scripts/install/etcd` has installed. `3.4.16+3.5.37`
-//! begins on the first and is upgraded to the second. `SEED` and `SEEDS` choose the seeds of each, and `CAIRN_TEST_REQUESTS` their length.
+//! `CAIRN_TEST_HISTORIES` names the histories by their releases of etcd, which `scripts/install/etcd` has
+//! installed. `3.4.16+3.5.37` begins on the first and is upgraded to the second. `SEED` and `SEEDS` choose
+//! the seeds of each, and `CAIRN_TEST_REQUESTS` their length.
 #![allow(clippy::unwrap_used)]
 
 mod generate;
@@ -45,7 +48,8 @@ async fn members_have_the_state_of_etcd_after_the_same_entries() -> Result<()> {
     Ok(())
 }
 
-/// Members that took over etcd's data keep its order of the permissions. So a grant may not depend on that order, even without etcd.
+/// Members that took over etcd's data keep its order of the permissions. So a grant may not depend on that
+/// order, even without etcd.
 #[tokio::test]
 async fn a_grant_to_a_large_role_replaces_a_permission_at_any_position() -> Result<()> {
     let directory = tempfile::tempdir()?;

@@ -1,4 +1,5 @@
-//! Reads the whole state of a member from its snapshot, which both servers send in etcd's format, and from its member list.
+//! Reads the whole state of a member from its snapshot, which both servers send in etcd's format, and from
+//! its member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;

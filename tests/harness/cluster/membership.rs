@@ -29,8 +29,8 @@ impl Cluster {
         bail!("member {index} never leads: {}", self.log_tails())
     }
 
-    /// Restarts a follower with an election timeout of one second, so that it soon misses a silent leader. The other
-    /// members keep their timeout, and ignore its campaigns while they have a leader.
+    /// Restarts a follower with an election timeout of one second, so that it soon misses a silent leader.
+    /// The other members keep their timeout, and ignore its campaigns while they have a leader.
     ///
     /// # Errors
     /// If it does not run, or does not find the others again.
@@ -132,8 +132,8 @@ impl Cluster {
             .map(drop)
     }
 
-    /// Restores the data directory of a member by a command that takes the flags of `snapshot restore`. Returns what it
-    /// prints to standard error.
+    /// Restores the data directory of a member by a command that takes the flags of `snapshot restore`.
+    /// Returns what it prints to standard error.
     ///
     /// # Errors
     /// The output of the command, if it fails.
@@ -160,15 +160,15 @@ impl Cluster {
         self.accepted(&through, async |client| client.member_remove(id).await).await.map(drop)
     }
 
-    /// Requests a change of the members until all have been connected for long enough (five seconds in etcd). Any
-    /// other refusal is an error.
+    /// Requests a change of the members until all have been connected for long enough (five seconds in etcd).
+    /// Any other refusal is an error.
     async fn accepted<T>(
         &mut self,
         through: &[usize],
         mut ask: impl AsyncFnMut(&mut Client) -> Result<T, etcd_client::Error>,
     ) -> Result<T> {
-        // A leader drops a change until it has applied what it had at its election, and the change before; etcd then never
-        // answers. A read at the leader waits for both.
+        // A leader drops a change until it has applied what it had at its election, and the change before;
+        // etcd then never answers. A read at the leader waits for both.
         let running = self.running();
         let leader = self.leader_of(&running).await?;
         self.client(&[leader]).await?.get("any", None).await.with_context(|| self.log_tails())?;

@@ -18,7 +18,8 @@ pub enum System {
     Cairn,
     /// Real etcd of the version that clusters are made of ([`crate::cluster_etcd_directory`]).
     Etcd,
-    /// Real etcd of the version that Cairn is compared with ([`crate::etcd_directory`]): the same or a later one.
+    /// Real etcd of the version that Cairn is compared with ([`crate::etcd_directory`]): the same or a later
+    /// one.
     LaterEtcd,
 }
 
@@ -61,9 +62,9 @@ pub enum Security {
 /// The settings of a cluster.
 ///
 /// The election timeout is ten seconds, so the leader changes only if the test changes it: by
-/// [`Cluster::make_leader`](super::Cluster::make_leader), or by stopping or killing it, which members of Cairn notice at
-/// once. A member of Cairn that has not had a leader since its start campaigns after one or two seconds. The election
-/// timeout also makes the shortest lease 15 s, and the timeout of requests 25 s.
+/// [`Cluster::make_leader`](super::Cluster::make_leader), or by stopping or killing it, which members of
+/// Cairn notice at once. A member of Cairn that has not had a leader since its start campaigns after one or
+/// two seconds. The election timeout also makes the shortest lease 15 s, and the timeout of requests 25 s.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// One for each member.
@@ -72,7 +73,8 @@ pub struct Plan {
     pub flags: Vec<String>,
     /// Environment variables for every member.
     pub environment: Vec<(String, String)>,
-    /// The distance between the members, if their links can be set ([`Cluster::links`](super::Cluster::links)).
+    /// The distance between the members, if their links can be set
+    /// ([`Cluster::links`](super::Cluster::links)).
     pub links: Option<Distance>,
     /// The certificates, if there is TLS.
     pub security: Option<Security>,
@@ -114,8 +116,9 @@ impl Plan {
         self
     }
 
-    /// With an election timeout of one second, for a test that waits for it to pass. Any stall can then cause an
-    /// election, so the test must not rely on who leads, and must [`retry`](crate::support::retry) its requests.
+    /// With an election timeout of one second, for a test that waits for it to pass. Any stall can then cause
+    /// an election, so the test must not rely on who leads, and must [`retry`](crate::support::retry) its
+    /// requests.
     pub fn quick_elections(self) -> Self {
         self.flags(&[QUICK_ELECTIONS])
     }

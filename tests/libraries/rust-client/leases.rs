@@ -1,5 +1,5 @@
-//! Leases through the generated client: many on one keep-alive stream, unknown and expired ones, and queries about
-//! them.
+//! Leases through the generated client: many on one keep-alive stream, unknown and expired ones, and queries
+//! about them.
 
 use std::time::Duration;
 

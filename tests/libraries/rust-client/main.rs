@@ -1,5 +1,5 @@
-//! Runs the binary and calls everything that the public library `etcd-client` offers. The generated client makes the
-//! calls that the library does not have.
+//! Runs the binary and calls everything that the public library `etcd-client` offers. The generated client
+//! makes the calls that the library does not have.
 #![allow(clippy::unwrap_used)]
 
 mod leases;

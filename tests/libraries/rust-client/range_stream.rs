@@ -1,4 +1,5 @@
-//! The joined chunks of `RangeStream` equal the answer of `Range` at the same revision, also under concurrent writes.
+//! The joined chunks of `RangeStream` equal the answer of `Range` at the same revision, also under concurrent
+//! writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

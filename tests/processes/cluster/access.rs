@@ -1,4 +1,5 @@
-//! What holds for every row of the table of methods: the access log has its keys, and root's certificate is as good as a token.
+//! What holds for every row of the table of methods: the access log has its keys, and root's certificate is
+//! as good as a token.
 
 use std::path::Path;
 

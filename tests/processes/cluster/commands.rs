@@ -1,4 +1,5 @@
-//! The rules of all commands for operators: one cluster, current answers or a failure, times that are echoed, and tables that fit.
+//! The rules of all commands for operators: one cluster, current answers or a failure, times that are echoed,
+//! and tables that fit.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::SocketAddr;
@@ -579,7 +580,8 @@ async fn commands_stop_at_another_history_with_the_same_cluster_id() -> Result<(
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
     let meant = Server::start(directories[0].path(), &[])?;
     let twin = twin_of(&meant, directories[1].path())?;
-    // Their revisions and keys are the same. They differ in a value of revision 2, and in the key of revision 6.
+    // Their revisions and keys are the same. They differ in a value of revision 2, and in the key of
+    // revision 6.
     for (server, name) in [(&meant, "meant"), (&twin, "twin")] {
         let client = &mut server.client().await?;
         for (key, value) in [("/a", name), ("/a", "new"), ("/b", "old"), ("/b", "new")] {

@@ -1,4 +1,5 @@
-//! The commands for operators in a cluster with a learner: without authentication, with passwords, and with client certificates.
+//! The commands for operators in a cluster with a learner: without authentication, with passwords, and with
+//! client certificates.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;

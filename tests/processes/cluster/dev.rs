@@ -1,7 +1,7 @@
 //! Three members of `cairn dev`, whose lease clock a test advances.
 //!
-//! They always run Cairn, and have an election timeout of one second. Real time passes too, so leases need TTLs of many
-//! minutes.
+//! They always run Cairn, and have an election timeout of one second. Real time passes too, so leases need
+//! TTLs of many minutes.
 
 use std::time::Duration;
 

@@ -36,8 +36,8 @@ fn versions(endpoint: &str) -> Result<String> {
     Ok(get(port.parse()?, "/version")?.body)
 }
 
-/// Waits until every member has this cluster version and storage version, and reports whether a downgrade is under
-/// way.
+/// Waits until every member has this cluster version and storage version, and reports whether a downgrade is
+/// under way.
 async fn speaks(cluster: &Cluster, version: &str, under_way: bool) -> Result<()> {
     let mut told = Vec::new();
     let same = wait_for("all members speak the version", async || {

@@ -83,8 +83,8 @@ fn values(entries: &BTreeMap<String, (String, i64)>) -> BTreeMap<&str, &str> {
     entries.iter().map(|(key, (value, _))| (key.as_str(), value.as_str())).collect()
 }
 
-/// `make-mirror` copies existing keys, new ones, and those that are written after the leader was killed. It keeps
-/// each revision in one transaction.
+/// `make-mirror` copies existing keys, new ones, and those that are written after the leader was killed. It
+/// keeps each revision in one transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn a_mirror_follows_a_cluster_past_the_loss_of_its_leader() -> Result<()> {
@@ -162,8 +162,8 @@ async fn mirror_past_the_loss_of_a_leader(etcdctl: fn(&[String]) -> Command) -> 
 
 const PERFORMANCE: &str = "/etcdctl-check-perf/";
 
-/// Runs etcdctl's own checks of a cluster. The check of performance lasts a minute, and is stopped after the puts of
-/// its first two seconds.
+/// Runs etcdctl's own checks of a cluster. The check of performance lasts a minute, and is stopped after the
+/// puts of its first two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcdctls_checks_pass() -> Result<()> {

@@ -1,5 +1,5 @@
-//! What clients notice when the leader is killed or stops: no wait for a timeout, and an error for calls that were on their
-//! way. `benches failover` measures how long writes pause.
+//! What clients notice when the leader is killed or stops: no wait for a timeout, and an error for calls that
+//! were on their way. `benches failover` measures how long writes pause.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ async fn next_write(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
     written.map(drop).with_context(|| cluster.log_tails())
 }
 
-/// The election timeout is longer than the test waits for the next term, so the refused connections must cause it.
+/// The election timeout is longer than the test waits for the next term, so the refused connections must
+/// cause it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_soon_after_the_leader_is_killed() -> Result<()> {
     let plan = match System::under_test() {
@@ -103,8 +104,8 @@ async fn a_stopping_leader_transfers_its_leadership() -> Result<()> {
     Ok(())
 }
 
-/// If they waited for the timeout of requests instead, those at the new follower would get `request timed out` without a
-/// reason.
+/// If they waited for the timeout of requests instead, those at the new follower would get
+/// `request timed out` without a reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_forwarded_to_a_dead_leader_fail_once_another_is_elected() -> Result<()> {
     const WRITES: usize = 20;
@@ -136,8 +137,8 @@ async fn writes_forwarded_to_a_dead_leader_fail_once_another_is_elected() -> Res
     Ok(())
 }
 
-/// The watch waits for one election timeout after the loss, and a failed election is repeated after one of the candidate. So the
-/// others return with a shorter one, and as a majority.
+/// The watch waits for one election timeout after the loss, and a failed election is repeated after one of
+/// the candidate. So the others return with a shorter one, and as a majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).flags(&["--election-timeout=50000"])).await?;

@@ -1,4 +1,5 @@
-//! Clusters of etcd that have grown as under k3s or Talos: servers ask to join as learners at the same time, and etcd refuses all but one.
+//! Clusters of etcd that have grown as under k3s or Talos: servers ask to join as learners at the same time,
+//! and etcd refuses all but one.
 
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -126,7 +127,8 @@ fn member_list(cluster: &Cluster, etcd: System, index: usize) -> Result<String> 
     Ok(String::from_utf8(listed.stdout)?)
 }
 
-/// Switches the members as `migrate cluster` asks. While each is down, another one is killed, and the command may stop.
+/// Switches the members as `migrate cluster` asks. While each is down, another one is killed, and the command
+/// may stop.
 async fn migrate(cluster: &mut Cluster, load: &Load, to: System) -> Result<()> {
     let mut flags = vec!["--dry-run=false", "--user=root:secret"];
     flags.extend((to != System::Cairn).then_some("--back"));

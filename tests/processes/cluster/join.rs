@@ -18,8 +18,8 @@ use crate::survey::says;
 /// The variable with the secret that members share.
 const SECRET: &str = "ETCD_CLUSTER_SECRET";
 
-/// Starts a machine that finds the others by itself, and waits until it serves. Some flags differ only because all
-/// members run on one machine.
+/// Starts a machine that finds the others by itself, and waits until it serves. Some flags differ only
+/// because all members run on one machine.
 async fn machine(directory: &Path, name: &str, at: &Port, join: &str) -> Result<Server> {
     machine_with(directory, name, at, join, &[], "").await
 }
@@ -396,7 +396,8 @@ async fn a_machine_with_old_data_stops_once_a_majority_of_the_restored_cluster_r
     restore_on(path, &["a"]).await?;
     let a = machine(path, "a", &ports[0], &join).await?.kill()?;
 
-    // It comes late, while the restored cluster is down. Alone it has no quorum, and cannot keep that from starting.
+    // It comes late, while the restored cluster is down. Alone it has no quorum, and cannot keep that from
+    // starting.
     let mut late = Waiting::start(&path.join("b"), "b", &ports[1], &join, "")?;
     wait_for("it responds to peers", async || get(ports[1].number(), "/members").ok()).await?;
     let a = spawn_blocking(|| a.start()).await??;

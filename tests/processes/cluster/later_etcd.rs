@@ -10,15 +10,15 @@ use crate::mixed::wait_for_same_members;
 /// Members of etcd 3.6 and 3.7 refuse writes while they are more than 5000 entries behind.
 const MORE_THAN_ETCD_MAY_LACK: usize = 5_200;
 
-/// The log begins with requests of the v2 API, which members of 3.5 write and members of 3.7 cannot apply. Nobody
-/// writes while the new member joins, so no entry follows its snapshot.
+/// The log begins with requests of the v2 API, which members of 3.5 write and members of 3.7 cannot apply.
+/// Nobody writes while the new member joins, so no entry follows its snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn a_later_etcd_joins_a_quiet_cluster_that_began_with_an_older_one() -> Result<()> {
     let mut cluster = Cluster::start(Plan { systems: vec![System::Etcd], ..Plan::of(0) }).await?;
     fill(&cluster, &[0], MORE_THAN_ETCD_MAY_LACK, 10).await?;
-    // The second voter of a cluster asks the first about a downgrade before it starts. Without a quorum the first cannot
-    // respond, so the start lasts for a request timeout, which grows with the election timeout.
+    // The second voter of a cluster asks the first about a downgrade before it starts. Without a quorum the
+    // first cannot respond, so the start lasts for a request timeout, which grows with the election timeout.
     cluster.flags_mut().push("--election-timeout=1000".to_owned());
     let heir = cluster.add(System::Cairn, false).await?;
     cluster.start_member(heir)?;

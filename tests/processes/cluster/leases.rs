@@ -1,7 +1,9 @@
-//! Leases while leaders change: none expires early, every one expires in the end, and only the leader renews them.
+//! Leases while leaders change: none expires early, every one expires in the end, and only the leader renews
+//! them.
 //!
-//! Tests of the time that a leader passes on, or that it misses in a pause, use real time: `cairn dev advance` would write
-//! the remaining times to the log itself. Those tests hold whatever the machine's stalls are.
+//! Tests of the time that a leader passes on, or that it misses in a pause, use real time:
+//! `cairn dev advance` would write the remaining times to the log itself. Those tests hold whatever the
+//! machine's stalls are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -120,8 +122,8 @@ async fn a_renewed_lease_survives_changes_of_the_leader_and_then_expires() -> Re
 /// The TTL of the leases whose leader is paused.
 const SHORT: Duration = Duration::from_secs(3);
 
-/// Renews leases for longer than they live. Each has the time before its last renewal. Returns false if a stall of the
-/// machine has delayed a renewal until its lease expired.
+/// Renews leases for longer than they live. Each has the time before its last renewal. Returns false if a
+/// stall of the machine has delayed a renewal until its lease expired.
 async fn keep_alive(endpoint: &str, leases: &mut [(i64, Instant)]) -> Result<bool> {
     let begun = Instant::now();
     loop {
@@ -144,8 +146,8 @@ async fn keep_alive(endpoint: &str, leases: &mut [(i64, Instant)]) -> Result<boo
     }
 }
 
-/// A leader that was paused for longer than the TTL of a lease must not revoke it when it resumes: the lease was
-/// renewed through the new leader.
+/// A leader that was paused for longer than the TTL of a lease must not revoke it when it resumes: the lease
+/// was renewed through the new leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
     if System::under_test() == System::Etcd {
@@ -164,7 +166,8 @@ async fn a_resumed_leader_revokes_no_lease_that_others_renewed() -> Result<()> {
         let mut leases = try_join_all(grants).await?;
         cluster.pause(leader).with_context(|| cluster.log_tails())?;
         let have_lived = keep_alive(&others[0], &mut leases).await.context("during the pause")?;
-        // The leader gets a renewal as it resumes, which it may forward or refuse. The other renewals do not wait for it.
+        // The leader gets a renewal as it resumes, which it may forward or refuse. The other renewals do not
+        // wait for it.
         let sleeper = cluster.endpoint(leader);
         let first = leases[0].0;
         let late = tokio::spawn(async move { renew(&mut connect(&[sleeper], TIMEOUT).await?, first).await });
@@ -209,7 +212,8 @@ async fn leases_expire_under_every_leader() -> Result<()> {
     wait_for_same_data(dev.endpoints()).await.map(drop)
 }
 
-/// Grants a lease of 5 s that is not renewed. Changes the leader whenever it has counted two seconds, until the key is deleted.
+/// Grants a lease of 5 s that is not renewed. Changes the leader whenever it has counted two seconds, until
+/// the key is deleted.
 async fn expire_under_changes(
     cluster: &mut Cluster,
     change: impl AsyncFn(&mut Cluster) -> Result<()>,
@@ -259,8 +263,8 @@ async fn a_lease_expires_under_constant_restarts() -> Result<()> {
     .await
 }
 
-/// Grants `CAIRN_TEST_LEASES` leases with different TTLs, then transfers the leadership and restarts all members. No
-/// lease gets back the time that it had used, none expires early, and all expire.
+/// Grants `CAIRN_TEST_LEASES` leases with different TTLs, then transfers the leadership and restarts all
+/// members. No lease gets back the time that it had used, none expires early, and all expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_expire_on_time_after_a_transfer_and_a_restart() -> Result<()> {
     const AT_ONCE: usize = 50;
@@ -327,8 +331,8 @@ async fn many_leases_expire_on_time_after_a_transfer_and_a_restart() -> Result<(
     .await
 }
 
-/// After a change of leader, the log has a checkpoint of every lease, which the next renewal clears. Renewals of one
-/// moment share the entries for it, and the request to the leader.
+/// After a change of leader, the log has a checkpoint of every lease, which the next renewal clears. Renewals
+/// of one moment share the entries for it, and the request to the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_of_many_leases_share_entries_of_the_log() -> Result<()> {
     const TTL: i64 = 600;
@@ -386,7 +390,8 @@ async fn renewals_of_many_leases_share_entries_of_the_log() -> Result<()> {
                 let request = tokio_stream::once(LeaseKeepAliveRequest { id });
                 let mut answers = client.lease_keep_alive(request).await?.into_inner();
                 let ttl = answers.message().await?.context("an answer")?.ttl;
-                // A call that is dropped before its end is reset, and this client ends a connection after a thousand.
+                // A call that is dropped before its end is reset, and this client ends a connection after a
+                // thousand.
                 assert!(answers.message().await?.is_none());
                 anyhow::Ok(ttl)
             });

@@ -1,11 +1,11 @@
 //! Clients that write and read while a cluster has faults, and the check of their answers.
 //!
-//! Each client sends one request after the other, goes to the next member after an error, and records requests and
-//! answers. While a test waits for writes, clients send as fast as they can. Otherwise they rest between requests and leave
-//! the processor to other tests.
+//! Each client sends one request after the other, goes to the next member after an error, and records
+//! requests and answers. While a test waits for writes, clients send as fast as they can. Otherwise they rest
+//! between requests and leave the processor to other tests.
 //!
-//! In the end the history of all keys is read back and compared with the answers: every acknowledged write took effect
-//! once, at its revision, and all answers are linearizable ([`linearizability`]).
+//! In the end the history of all keys is read back and compared with the answers: every acknowledged write
+//! took effect once, at its revision, and all answers are linearizable ([`linearizability`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -162,8 +162,8 @@ impl Load {
         Ok(())
     }
 
-    /// Stops the clients and compares all their answers with the history. Then checks that all these members have the
-    /// same data.
+    /// Stops the clients and compares all their answers with the history. Then checks that all these members
+    /// have the same data.
     pub(crate) async fn finish(self, cluster: &Cluster, indexes: &[usize]) -> Result<Figures> {
         self.finish_at(&cluster.endpoints(indexes)).await.with_context(|| cluster.log_tails())
     }
@@ -206,8 +206,8 @@ impl Load {
     }
 }
 
-/// Writes one more key after the load, and returns its revision. A member that installs a snapshot never learns the
-/// outcome of a write in that snapshot, so the write may have to be repeated.
+/// Writes one more key after the load, and returns its revision. A member that installs a snapshot never
+/// learns the outcome of a write in that snapshot, so the write may have to be repeated.
 pub(crate) async fn last_write(endpoints: &[String]) -> Result<i64> {
     let mut client = connect(endpoints, LIMIT).await?;
     let written = client.put(format!("{PREFIX}~"), "the end", None).await?;

@@ -1,5 +1,5 @@
-//! Locks and elections of a cluster: requests at all members are in one queue, which goes on when the member of the
-//! holder is killed.
+//! Locks and elections of a cluster: requests at all members are in one queue, which goes on when the member
+//! of the holder is killed.
 
 use std::collections::BTreeMap;
 
@@ -117,8 +117,8 @@ async fn observe(mut client: Client) -> Result<mpsc::UnboundedReceiver<String>> 
     Ok(values)
 }
 
-/// Replays all events by revision: only the first session in the queue was ever in the critical section. Returns the
-/// number of entries into it.
+/// Replays all events by revision: only the first session in the queue was ever in the critical section.
+/// Returns the number of entries into it.
 async fn check_mutual_exclusion(client: &mut Client) -> Result<usize> {
     let end = client.put("end", "", None).await?.header().context("a header")?.revision();
     let options = WatchOptions::new().with_all_keys().with_start_revision(1);
@@ -334,8 +334,8 @@ async fn leads(observers: &mut [mpsc::UnboundedReceiver<String>], value: &str) -
     Ok(())
 }
 
-/// A session holds a lock and an office. It asks for them again while there is no quorum, and gives that up. Another session
-/// does so too: its keys must not stay, though it cannot take them back at once.
+/// A session holds a lock and an office. It asks for them again while there is no quorum, and gives that up.
+/// Another session does so too: its keys must not stay, though it cannot take them back at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_abandoned_without_a_quorum_change_nothing() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
@@ -415,7 +415,8 @@ async fn the_lock_command_avoids_a_frozen_endpoint() -> Result<()> {
     Ok(())
 }
 
-/// Each job starts a child and a daemon, and takes its own lock away. A process that survives would print a line.
+/// Each job starts a child and a daemon, and takes its own lock away. A process that survives would print a
+/// line.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(1)).await?;
@@ -498,7 +499,8 @@ async fn the_job_of_a_lock_reads_the_terminal_and_gets_its_signals() -> Result<(
     Ok(())
 }
 
-/// One job begins at each member. The leader freezes or is killed, and each job then runs for longer than its TTL.
+/// One job begins at each member. The leader freezes or is killed, and each job then runs for longer than its
+/// TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_loss_of_one_member_of_three_stops_no_job() -> Result<()> {
     for signal in ["STOP", "KILL"] {

@@ -64,8 +64,8 @@ async fn a_signed_token_is_valid_at_every_member_at_once() -> Result<()> {
     log_in_here_and_read_there(&format!("jwt,sign-method=HS256,priv-key={},ttl=10m", key.display())).await
 }
 
-/// A key that the user may not write is attached to a lease, which the user may no longer renew. A member that was paused meanwhile
-/// is asked at once.
+/// A key that the user may not write is attached to a lease, which the user may no longer renew. A member
+/// that was paused meanwhile is asked at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lags_renews_no_lease_whose_keys_the_caller_may_not_write() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).flags(&["--bcrypt-cost", "4"])).await?;

@@ -1,7 +1,7 @@
 //! Clusters of real processes under faults of processes, networks and disks.
 //!
-//! `CAIRN_TEST_SYSTEM=etcd` runs these tests on real etcd (see `tests::Cluster`), which shows that they expect the
-//! right results.
+//! `CAIRN_TEST_SYSTEM=etcd` runs these tests on real etcd (see `tests::Cluster`), which shows that they
+//! expect the right results.
 #![allow(clippy::unwrap_used)]
 
 mod access;

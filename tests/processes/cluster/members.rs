@@ -140,7 +140,8 @@ pub(crate) fn keep_few_entries(plan: Plan) -> Plan {
 /// The flags for that in Cairn.
 pub(crate) const KEEP_FEW_ENTRIES: [&str; 2] = ["--snapshot-count=10", "--snapshot-catchup-entries=100"];
 
-/// Writes so much that a member without these entries needs a snapshot. The plan must keep few entries, in small segments.
+/// Writes so much that a member without these entries needs a snapshot. The plan must keep few entries, in
+/// small segments.
 pub(crate) async fn fill_too_much(cluster: &Cluster, indexes: &[usize]) -> Result<()> {
     if cluster.system(indexes[0]) != System::Cairn {
         return fill(cluster, indexes, 7_000, 100).await;
@@ -162,8 +163,8 @@ pub(crate) fn segments(cluster: &Cluster, indexes: &[usize]) -> Result<Vec<PathB
     Ok(segments)
 }
 
-/// Waits until full segments are deleted, so that their entries can no longer be sent to a member that is behind. It
-/// writes meanwhile, since a member deletes segments only after a flush of new entries.
+/// Waits until full segments are deleted, so that their entries can no longer be sent to a member that is
+/// behind. It writes meanwhile, since a member deletes segments only after a flush of new entries.
 pub(crate) async fn wait_for_release(
     cluster: &Cluster,
     indexes: &[usize],

@@ -1,5 +1,5 @@
-//! Refused changes of members and leaders, and the errors of members without a leader and of learners. Codes and
-//! texts are etcd's, since clients compare them.
+//! Refused changes of members and leaders, and the errors of members without a leader and of learners. Codes
+//! and texts are etcd's, since clients compare them.
 
 use std::time::Duration;
 
@@ -53,8 +53,8 @@ async fn every_member_refuses_invalid_changes_with_etcds_messages() -> Result<()
     let leader = cluster.leader().await?;
     wait_for_connections(&mut cluster.client(&[leader]).await?).await?;
     for (number, through) in [leader, cluster.others(leader)[0]].into_iter().enumerate() {
-        // An id is a hash of URLs and the time in seconds, so the URL of a member that was removed in this second
-        // cannot be used.
+        // An id is a hash of URLs and the time in seconds, so the URL of a member that was removed in this
+        // second cannot be used.
         let [nowhere, elsewhere] = [3, 4].map(|port| format!("http://127.0.0.1:{}", port + 2 * number));
         let mut client = cluster.client(&[through]).await?;
         let own = cluster.id(through);
@@ -99,8 +99,8 @@ async fn every_member_refuses_invalid_changes_with_etcds_messages() -> Result<()
         let removed = client.member_remove(learning.id()).await?;
         assert_eq!(removed.members().len(), 3);
         if System::under_test() == System::Cairn {
-            // The id of a removed member is unknown from then on. (etcd 3.5.1 may lose a change that is requested
-            // right after another one.)
+            // The id of a removed member is unknown from then on. (etcd 3.5.1 may lose a change that is
+            // requested right after another one.)
             assert_eq!(refusal(client.member_remove(learning.id()).await), unknown);
             assert_eq!(refusal(client.member_promote(learning.id()).await), unknown);
         }

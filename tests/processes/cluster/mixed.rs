@@ -1,8 +1,8 @@
-//! Cairn and real etcd in one cluster: either system leads, follows, joins, and catches up by log and by snapshot. In
-//! the end all members have the same data.
+//! Cairn and real etcd in one cluster: either system leads, follows, joins, and catches up by log and by
+//! snapshot. In the end all members have the same data.
 //!
-//! Needs etcd 3.5 in `CAIRN_CLUSTER_ETCD_BIN_DIR`, and etcdctl in `CAIRN_ETCD_BIN_DIR`. `scripts/install/etcd` installs
-//! 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
+//! Needs etcd 3.5 in `CAIRN_CLUSTER_ETCD_BIN_DIR`, and etcdctl in `CAIRN_ETCD_BIN_DIR`.
+//! `scripts/install/etcd` installs 3.7.5, and 3.5.1 on request. `CAIRN_TEST_SYSTEM` has no effect here.
 
 use std::process::Command;
 
@@ -170,8 +170,8 @@ async fn both_systems_fail_as_leader_and_as_follower() -> Result<()> {
     wait_for_same_members(&cluster, &all).await
 }
 
-/// A lease that one system has granted expires on time under a leader of the other, and its key is deleted at all
-/// members.
+/// A lease that one system has granted expires on time under a leader of the other, and its key is deleted at
+/// all members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn leases_expire_under_the_other_system() -> Result<()> {
@@ -205,8 +205,8 @@ async fn leases_expire_under_the_other_system() -> Result<()> {
     Ok(())
 }
 
-/// All checks for corruption are on: the initial one, the periodic one, and Cairn's check of compactions. etcdctl
-/// compares the hashes of all members too.
+/// All checks for corruption are on: the initial one, the periodic one, and Cairn's check of compactions.
+/// etcdctl compares the hashes of all members too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn neither_system_reports_corruption_in_the_other() -> Result<()> {

@@ -71,7 +71,8 @@ pub(crate) fn plan(systems: &[System]) -> Plan {
     Plan { systems: systems.to_vec(), ..Plan::of(0) }
 }
 
-/// Starts a cluster, and waits until it has what the command checks: a version, and the client URLs of all members.
+/// Starts a cluster, and waits until it has what the command checks: a version, and the client URLs of all
+/// members.
 pub(crate) async fn start(plan: Plan) -> Result<Cluster> {
     let cluster = Cluster::start(plan).await?;
     let all: Vec<usize> = cluster.indexes().collect();
@@ -198,7 +199,8 @@ pub(crate) async fn ask_for_names(cluster: &Cluster) -> Result<()> {
     retry("authentication is enabled", async || client.auth_enable().await).await.map(drop)
 }
 
-/// Grants a lease of some seconds and attaches a key. Returns the id of the lease and the revision of the key.
+/// Grants a lease of some seconds and attaches a key. Returns the id of the lease and the revision of the
+/// key.
 async fn lease_a_key(endpoints: &[String]) -> Result<(i64, i64)> {
     let mut client = connect_as(Some(ROOT), endpoints, Duration::from_secs(10)).await?;
     let lease = client.lease_grant(30, None).await?.id();
@@ -285,8 +287,8 @@ async fn restart_all(cluster: &mut Cluster, load: &Load, writes: u64) -> Result<
     Ok(())
 }
 
-/// Clients with a fixed list of endpoints lose nothing while all members migrate to each of these systems, the last
-/// of which is etcd. They see no other errors than during rolling restarts of etcd.
+/// Clients with a fixed list of endpoints lose nothing while all members migrate to each of these systems,
+/// the last of which is etcd. They see no other errors than during rolling restarts of etcd.
 async fn move_under_load(etcd: System, ways: &[System], writes: u64) -> Result<()> {
     let directory = tempfile::tempdir()?;
     certificates(directory.path());

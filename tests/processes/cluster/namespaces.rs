@@ -1,5 +1,5 @@
-//! Members in network namespaces, with real packets that are lost, delayed, duplicated and reordered, and cut links.
-//! `scripts/test/system exec local-cluster --namespaces` sets this up; it needs root.
+//! Members in network namespaces, with real packets that are lost, delayed, duplicated and reordered, and cut
+//! links. `scripts/test/system exec local-cluster --namespaces` sets this up; it needs root.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};

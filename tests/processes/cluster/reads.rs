@@ -170,7 +170,8 @@ impl AtRevision {
     }
 }
 
-/// Over slow links, a follower acknowledges a write before the leader, the other follower and a replica have applied it.
+/// Over slow links, a follower acknowledges a write before the leader, the other follower and a replica have
+/// applied it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_member_or_replica_rejects_an_acknowledged_revision_as_future() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(3).links()).await?;
@@ -232,8 +233,8 @@ enum By {
     Leader,
 }
 
-/// All calls whose answers tell something about the cluster, at a member that is cut off and knows an old state. The table in
-/// the crate `grpc` says the same.
+/// All calls whose answers tell something about the cluster, at a member that is cut off and knows an old
+/// state. The table in the crate `grpc` says the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_listed_rpcs_are_served_without_the_leader() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).links()).await?;

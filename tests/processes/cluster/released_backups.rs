@@ -1,4 +1,5 @@
-//! Members that this release and the last one restore from the same backups must be equal, since they can form one cluster.
+//! Members that this release and the last one restore from the same backups must be equal, since they can
+//! form one cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ fn run(binary: &Path, directory: &Path, line: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes keys, leases, users and tenants before a full backup and after it. Returns the revision and the index of that backup.
+/// Writes keys, leases, users and tenants before a full backup and after it. Returns the revision and the
+/// index of that backup.
 async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<(i64, u64)> {
     let member = Member::new("a", &directory.join("a"))?;
     let process = member.launch(binary, flags).spawn()?;
@@ -80,7 +82,8 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
                 let store = Backend::open(Storage::File(member.join("cairn.redb")), Options::default())?;
                 // The last release has no record of the backups, and members never compare that row.
                 store.write_ops(vec![TableOp::delete(Table::Cluster, b"cairnBackups".as_slice())]);
-                // This hash covers every row of every table. The origin has the revision and the digest of the state.
+                // This hash covers every row of every table. The origin has the revision and the digest of
+                // the state.
                 let state =
                     (store.hash_tables()?, store.consistent(), fs::read_to_string(member.join("origin"))?);
                 fs::remove_dir_all(directory.join("new"))?;

@@ -1,4 +1,5 @@
-//! `--auto-repair`: members whose disks turn bytes over come back with the data of the others, while clients go on.
+//! `--auto-repair`: members whose disks turn bytes over come back with the data of the others, while clients
+//! go on.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -608,7 +609,8 @@ async fn a_member_with_data_waits_for_its_own_restore() -> Result<()> {
     cluster.restart(2).await
 }
 
-/// One emptied member has nothing to lose, and is repaired. Two are a majority, and the third has the only copy of the data.
+/// One emptied member has nothing to lose, and is repaired. Two are a majority, and the third has the only
+/// copy of the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_member_is_repaired_and_the_only_copy_of_the_data_is_not() -> Result<()> {
     for emptied in [&[0][..], &[0, 1]] {

@@ -324,15 +324,17 @@ async fn a_replica_that_is_not_current_forwards_writes_and_renewals() -> Result<
     Ok(())
 }
 
-/// The archive has the directories of a planned promotion by 0.1.0: the old member, the promoted replica, and another replica,
-/// which was killed before. `key` was written before and after. Most trailing zeros of the WALs are left out.
+/// The archive has the directories of a planned promotion by 0.1.0: the old member, the promoted replica, and
+/// another replica, which was killed before. `key` was written before and after. Most trailing zeros of the
+/// WALs are left out.
 #[tokio::test(flavor = "multi_thread")]
 async fn directories_of_the_first_release_open_also_in_the_middle_of_a_handover() -> Result<()> {
     let mut cluster = Cluster::prepare(Plan::of(0))?;
     let secret = cluster.directory().join("secret");
     std::fs::write(&secret, "the-secret-of-this-cluster")?;
     cluster.flags_mut().push(format!("--cluster-secret-file={}", secret.display()));
-    // 0.1.0 fetches into `member.fetching`, moves a separate WAL aside, then `member`, and renames the new directory.
+    // 0.1.0 fetches into `member.fetching`, moves a separate WAL aside, then `member`, and renames the new
+    // directory.
     let fetching = "mkdir member.fetching; touch member.fetching/fetched";
     for (name, interruption) in [
         ("promoted", String::new()),

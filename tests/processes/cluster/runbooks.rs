@@ -1,4 +1,5 @@
-//! The procedures that etcd, kubeadm and OpenShift publish, step by step, with etcd's own tools on members of Cairn.
+//! The procedures that etcd, kubeadm and OpenShift publish, step by step, with etcd's own tools on members of
+//! Cairn.
 //!
 //! | project | source |
 //! |---|---|
@@ -82,8 +83,8 @@ async fn add_as_learner(cluster: &mut Cluster, through: usize, index: usize) -> 
     wait_for("its promotion", promote).await.with_context(|| cluster.log_tails()).map(drop)
 }
 
-/// etcd's disaster recovery: every member is restored to `NAME.etcd` with a new token and raised revisions. They then start
-/// without any of the `--initial-` flags.
+/// etcd's disaster recovery: every member is restored to `NAME.etcd` with a new token and raised revisions.
+/// They then start without any of the `--initial-` flags.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcd_restore_a_cluster() -> Result<()> {
@@ -154,7 +155,8 @@ async fn etcd_restore_a_cluster_with_different_tools() -> Result<()> {
     Ok(())
 }
 
-/// kubeadm with one control plane node: the restore has no flag but a new `--data-dir`, and the static pod keeps its other flags.
+/// kubeadm with one control plane node: the restore has no flag but a new `--data-dir`, and the static pod
+/// keeps its other flags.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn kubeadm_restore_to_another_directory() -> Result<()> {
@@ -167,8 +169,9 @@ async fn kubeadm_restore_to_another_directory() -> Result<()> {
     expect_keys(&mut cluster, &[0], KEYS).await
 }
 
-/// OpenShift's restore moves only `member` away, since the data directory is a volume, and requires that to be empty then. It
-/// restores one host as a new cluster, through a subdirectory. The other hosts lose `member` too, and are added one by one.
+/// OpenShift's restore moves only `member` away, since the data directory is a volume, and requires that to
+/// be empty then. It restores one host as a new cluster, through a subdirectory. The other hosts lose
+/// `member` too, and are added one by one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn openshift_restore_after_member_is_moved_away() -> Result<()> {
@@ -202,8 +205,9 @@ async fn openshift_restore_after_member_is_moved_away() -> Result<()> {
     expect_keys(&mut cluster, &ALL, KEYS).await
 }
 
-/// All three replace a failed member alike: remove it, add one, and start that with an empty directory. In the guides of etcd and
-/// Kubernetes it is a voter with another name and address. kubeadm and OpenShift add a learner, which may have the old ones.
+/// All three replace a failed member alike: remove it, add one, and start that with an empty directory. In
+/// the guides of etcd and Kubernetes it is a voter with another name and address. kubeadm and OpenShift add a
+/// learner, which may have the old ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn replace_a_failed_member() -> Result<()> {
@@ -224,7 +228,8 @@ async fn replace_a_failed_member() -> Result<()> {
     Ok(())
 }
 
-/// etcd's migration of a member: stop it, copy its data directory, update its peer URL, and start it at the new place.
+/// etcd's migration of a member: stop it, copy its data directory, update its peer URL, and start it at the
+/// new place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn etcd_move_a_directory_and_change_the_address() -> Result<()> {

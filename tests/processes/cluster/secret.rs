@@ -1,5 +1,5 @@
-//! How the secret that members share comes into a running cluster, is changed, and leaves it again. A member that does not
-//! have it yet speaks as etcd does.
+//! How the secret that members share comes into a running cluster, is changed, and leaves it again. A member
+//! that does not have it yet speaks as etcd does.
 
 use anyhow::{Context as _, Result, ensure};
 use tests::support::request;
@@ -11,8 +11,8 @@ const NEW: &str = "the-secret-of-this-year";
 /// The line that a member logs once it hears nobody else.
 const CLOSED: &str = "all members share a secret";
 
-/// Restarts one member after the other with this content of the file, and uses the cluster after each: a write and the
-/// renewal of a lease at every member, since the leader gets renewals from the others.
+/// Restarts one member after the other with this content of the file, and uses the cluster after each: a
+/// write and the renewal of a lease at every member, since the leader gets renewals from the others.
 async fn restart_all(cluster: &mut Cluster, secret: &str) -> Result<()> {
     std::fs::write(cluster.directory().join("secret"), format!("{secret}\r\n"))?;
     for index in cluster.indexes() {

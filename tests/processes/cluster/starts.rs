@@ -143,7 +143,8 @@ async fn clients_wait_for_the_cluster_while_operators_are_served() -> Result<()>
     Ok(())
 }
 
-/// Some clients send calls before the server's greeting. These must not run once the cluster is back, if the client has given up.
+/// Some clients send calls before the server's greeting. These must not run once the cluster is back, if the
+/// client has given up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_connection_is_closed_when_its_client_cancels_a_call() -> Result<()> {
     const RST_STREAM: &[u8] = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x08";

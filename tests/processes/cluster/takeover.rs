@@ -62,8 +62,8 @@ async fn write_until_killed(server: Server) -> Result<(tests::Stopped, Vec<Strin
     Ok((stopped, keys))
 }
 
-/// Deletes a key and puts it again in one transaction, which etcd allows if the deletion has no end. Its own compaction to the
-/// returned revision would remove the key.
+/// Deletes a key and puts it again in one transaction, which etcd allows if the deletion has no end. Its own
+/// compaction to the returned revision would remove the key.
 async fn replace_in_one_revision(client: &mut Client) -> Result<i64> {
     client.put("z", "old", None).await?;
     let delete = TxnOp::delete("z", Some(DeleteOptions::new().with_from_key()));
@@ -155,7 +155,8 @@ async fn cairn_starts_on_a_directory_restored_by_etcdutl() -> Result<()> {
     Ok(())
 }
 
-/// Each member is stopped, and started as the other server in the same directory. The member list does not change.
+/// Each member is stopped, and started as the other server in the same directory. The member list does not
+/// change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn members_of_a_running_cluster_change_server_in_place() -> Result<()> {

@@ -233,7 +233,8 @@ async fn a_stored_overlap_is_kept_and_status_names_the_remedy() -> Result<()> {
     for line in ["cp1 --prefix /cp1 --quota 1MiB", "cp1 --user cp1", "cp10 --prefix /xp10 --quota 1MiB"] {
         cairn(&format!("tenant set {line}"))?.ok()?;
     }
-    // Releases up to 0.7.0 have stored overlaps. Later ones refuse them, so the prefix is changed in the database.
+    // Releases up to 0.7.0 have stored overlaps. Later ones refuse them, so the prefix is changed in the
+    // database.
     cluster.terminate(0).await?;
     let file = cluster.data_directory(0).join("member/cairn.redb");
     let store = Backend::open(Storage::File(file), backend::Options::default())?;

@@ -288,7 +288,8 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
     let first = first.kvs()[0].key();
     assert_eq!(refusal(other.put(first, value(4_000), None).await).1, NO_SPACE);
     let mut length = 980;
-    // Small steps end at a tenth above the quota, and those that can mark an object as deleted at twice that size.
+    // Small steps end at a tenth above the quota, and those that can mark an object as deleted at twice that
+    // size.
     for (step, end) in [(300, 7_000..13_000), (250, 117_000..123_000)] {
         while length < end.end && other.put(first, value(length + step), None).await.is_ok() {
             length += step;
@@ -297,7 +298,8 @@ async fn a_full_tenant_refuses_new_keys_alone_and_can_be_emptied() -> Result<()>
     }
     other.put(first, value(length), None).await?;
 
-    // A quota below the size still leaves room to mark objects as deleted, and can be set while a member is down.
+    // A quota below the size still leaves room to mark objects as deleted, and can be set while a member is
+    // down.
     cluster.make_leader(0).await?;
     cluster.kill(2)?;
     change(&cluster, 1, ChangeTenantRequest { prefix: None, ..tenant("a", 50_000) }).await?;

@@ -46,7 +46,8 @@ impl Etcdctl {
     }
 }
 
-/// Elections, a crash and a restart over TLS. Then every member identifies users by the names in their certificates.
+/// Elections, a crash and a restart over TLS. Then every member identifies users by the names in their
+/// certificates.
 async fn run_with_certificates(systems: &[System]) -> Result<()> {
     let binaries = tests::etcd_binaries();
     let directory = tempfile::tempdir()?;
@@ -95,7 +96,8 @@ async fn run_with_certificates(systems: &[System]) -> Result<()> {
     Ok(())
 }
 
-/// etcd generates keys on P-521. Members of both systems accept such certificates, and Cairn can serve with one.
+/// etcd generates keys on P-521. Members of both systems accept such certificates, and Cairn can serve with
+/// one.
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn members_with_generated_certificates_connect() -> Result<()> {

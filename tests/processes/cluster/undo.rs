@@ -1,4 +1,5 @@
-//! What a prefix was comes back: after puts, deletions and ended leases, and beside writes that nobody may lose.
+//! What a prefix was comes back: after puts, deletions and ended leases, and beside writes that nobody may
+//! lose.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -185,7 +186,8 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
     Ok(())
 }
 
-/// Forwards connections to `port`. The first data from a client that contains `marker` waits for the test at the barrier, twice.
+/// Forwards connections to `port`. The first data from a client that contains `marker` waits for the test at
+/// the barrier, twice.
 async fn delaying_proxy(port: u16, marker: &'static [u8], barrier: Arc<Barrier>) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

@@ -44,7 +44,8 @@ impl Site {
         run(&format!("cairn {line} --endpoints {}", self.server.endpoint()))
     }
 
-    /// Compacts all history and stops, which saves the last entries. `while_down` runs before the member starts again.
+    /// Compacts all history and stops, which saves the last entries. `while_down` runs before the member
+    /// starts again.
     async fn forget(self, client: &mut Client, while_down: impl FnOnce(&str) -> Result<()>) -> Result<Site> {
         let revision = client.get("any", None).await?.header().context("a header")?.revision();
         // It may be compacted already.
@@ -103,7 +104,8 @@ impl Write {
     }
 }
 
-/// The writes of an application, mixed with those of an API server whose namespaces are created, changed and deleted.
+/// The writes of an application, mixed with those of an API server whose namespaces are created, changed and
+/// deleted.
 fn history(random: &mut Rng, root: &str, is_encrypted: bool) -> Vec<Write> {
     let mut number = 0;
     // Each word writes `KEY`, marks `!KEY` for deletion, or deletes `-KEY`.

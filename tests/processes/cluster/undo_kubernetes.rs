@@ -1,5 +1,5 @@
-//! After exit code 0, Kubernetes can use what `undo` has put back. The writes here imitate those of a control plane;
-//! `scripts/test/system exec kubernetes-undo` has a real one.
+//! After exit code 0, Kubernetes can use what `undo` has put back. The writes here imitate those of a control
+//! plane; `scripts/test/system exec kubernetes-undo` has a real one.
 
 use anyhow::{Result, ensure};
 use etcd_client::{Client, DeleteOptions, GetOptions};
@@ -53,7 +53,8 @@ impl Plane {
         Ok(())
     }
 
-    /// Writes each `KEY` or `KEY=SPEC`, marks each `!KEY` for deletion, and deletes each `-KEY`. Returns the last revision.
+    /// Writes each `KEY` or `KEY=SPEC`, marks each `!KEY` for deletion, and deletes each `-KEY`. Returns the
+    /// last revision.
     async fn play(&mut self, script: &str) -> Result<i64> {
         for word in script.split_whitespace() {
             if word == "compact" {

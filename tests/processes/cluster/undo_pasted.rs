@@ -1,4 +1,5 @@
-//! Every kind of undo command that Cairn prints reverses only its own change, whatever was written before it is pasted.
+//! Every kind of undo command that Cairn prints reverses only its own change, whatever was written before it
+//! is pasted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +95,8 @@ impl Case<'_> {
         Ok(self.client.txn(Txn::new().and_then(operations)).await.map(drop)?)
     }
 
-    /// Deletes a container as Kubernetes does. An object may outlast it, as after a deletion by force. Returns the keys of those,
-    /// which a client has written meanwhile.
+    /// Deletes a container as Kubernetes does. An object may outlast it, as after a deletion by force.
+    /// Returns the keys of those, which a client has written meanwhile.
     async fn delete_container(&mut self, container: &str) -> Result<BTreeSet<String>> {
         let existing = self.state().await?;
         let mut written = BTreeSet::new();
@@ -166,7 +167,8 @@ impl Case<'_> {
         Ok(format!("{} --endpoints {endpoint}{}", part("before")?, part("after")?))
     }
 
-    /// Returns the number of keys that were undone, and of those that the change and a later write have both changed.
+    /// Returns the number of keys that were undone, and of those that the change and a later write have both
+    /// changed.
     async fn check(mut self, origin: Origin) -> Result<[usize; 2]> {
         for key in self.container.clone().into_iter().chain([self.keys[0].clone()]).chain(self.some_keys()) {
             self.write(&key, false).await?;

@@ -1,4 +1,5 @@
-//! Watchers that resume through another member when theirs fails: no event is lost, duplicated or out of order.
+//! Watchers that resume through another member when theirs fails: no event is lost, duplicated or out of
+//! order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

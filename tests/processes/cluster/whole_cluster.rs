@@ -1,4 +1,5 @@
-//! The commands and RPCs that cover all members and replicas: settings, locks, authors, and the subjects of problems.
+//! The commands and RPCs that cover all members and replicas: settings, locks, authors, and the subjects of
+//! problems.
 
 use anyhow::{Context as _, Result, ensure};
 use api::cairnpb::inspect_client::InspectClient;
@@ -67,7 +68,8 @@ async fn settings_are_compared_from_any_process_without_secrets_and_without_a_qu
     run(&format!("cairn settings max-txn-opps --endpoints {}", cluster.endpoint(0)))?
         .fails_with("is not a setting")?;
 
-    // This may be a rolling change, so it is no problem yet. The diagnosis has what it needs to find it later.
+    // This may be a rolling change, so it is no problem yet. The diagnosis has what it needs to find it
+    // later.
     let page = says("status -w json", &cluster.endpoints(&[0]), 0, "max-txn-ops=256").await?;
     ensure!(!page.contains("SettingsDiffer"), "{page}");
     let page = says("status", &cluster.endpoints(&[0]), 0, "  m4 ").await?;
@@ -215,7 +217,8 @@ async fn a_reload_is_logged_and_the_check_names_the_certificate_that_expires() -
     let files = folder.path().display();
     let check =
         format!("check cluster --cacert {files}/ca.crt --cert {files}/root.crt --key {files}/root.key");
-    // The certificates of these tests expire in a day, so the check fails, and only its JSON has the earliest expiry.
+    // The certificates of these tests expire in a day, so the check fails, and only its JSON has the earliest
+    // expiry.
     let page = says(&format!("{check} -w json"), &[cluster.secure_endpoint(0)], 1, "the earliest expiry is ")
         .await?;
     let findings: Vec<Value> = serde_json::from_str(&page)?;

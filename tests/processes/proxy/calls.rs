@@ -1,4 +1,5 @@
-//! Calls through the proxy: answers are those of the cluster, and never older than an earlier answer of the proxy.
+//! Calls through the proxy: answers are those of the cluster, and never older than an earlier answer of the
+//! proxy.
 
 use anyhow::{Context as _, Result};
 use api::etcdserverpb::LeaseKeepAliveRequest;

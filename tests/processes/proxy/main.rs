@@ -11,7 +11,8 @@ mod watches;
 use anyhow::Result;
 use tests::{Proxy, Server, System};
 
-/// Declares the tests `NAME::cairn` and `NAME::etcd`, which call the function `NAME` with the system behind the proxy.
+/// Declares the tests `NAME::cairn` and `NAME::etcd`, which call the function `NAME` with the system behind
+/// the proxy.
 macro_rules! test_with_both {
     ($name:ident) => {
         mod $name {
@@ -55,7 +56,8 @@ fn metric(port: u16, path: &str, name: &str) -> Result<f64> {
     Ok(line.unwrap_or_default().parse().unwrap_or(f64::NAN))
 }
 
-/// Waits until a path returns 200, and returns its body. The proxy gives the cluster only a second for a health check.
+/// Waits until a path returns 200, and returns its body. The proxy gives the cluster only a second for a
+/// health check.
 async fn healthy(port: u16, path: &str) -> Result<String> {
     let check = async || tests::support::get(port, path).ok().filter(|response| response.status == 200);
     Ok(tests::wait_for(path, check).await?.body)

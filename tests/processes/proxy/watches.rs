@@ -184,7 +184,8 @@ async fn a_client_that_does_not_read_delays_no_other_and_loses_nothing(system: S
     }
     let grown = resident_bytes(proxied.proxy.pid())?.saturating_sub(before) >> 20;
     println!("the proxy grew by {grown} MiB");
-    // No metric counts these events. Each put waits for the reader, so scheduling does not change the backlog.
+    // No metric counts these events. Each put waits for the reader, so scheduling does not change the
+    // backlog.
     assert!(grown < 40, "50 MiB have passed, and the proxy grew by {grown} MiB");
     assert_eq!(stalled.revisions(PUTS).await?, all);
     Ok(())

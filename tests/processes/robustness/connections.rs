@@ -1,4 +1,5 @@
-//! Unusual connections: those of old clients, many canceled calls, large metadata, deadlines, and idle clients.
+//! Unusual connections: those of old clients, many canceled calls, large metadata, deadlines, and idle
+//! clients.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -172,7 +173,8 @@ async fn canceled_calls_do_not_end_watches_of_their_connection() -> Result<()> {
         burst.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
     }
     server.signal(tests::Signal::STOP)?;
-    // The socket buffers take a part of the bytes while the process is paused, and the rest once it runs again.
+    // The socket buffers take a part of the bytes while the process is paused, and the rest once it runs
+    // again.
     client.stream.set_nonblocking(true)?;
     let mut sent = 0;
     while let Ok(length) = client.stream.write(&burst[sent..])

@@ -42,8 +42,8 @@ fn segment(stopped: &Stopped) -> Result<PathBuf> {
     segments.into_iter().next().context("a segment")
 }
 
-/// The server has refused to start: with an error, not with a crash, and with these words in the last line of the
-/// log.
+/// The server has refused to start: with an error, not with a crash, and with these words in the last line of
+/// the log.
 fn refused((status, log): (ExitStatus, String), words: &[&str]) {
     assert_eq!(status.code(), Some(1), "{log}");
     let last = log.lines().last().unwrap_or_default();
@@ -153,7 +153,8 @@ async fn restored_data_refuse_a_foreign_log() -> Result<()> {
     Ok(())
 }
 
-/// As `etcdutl snapshot restore` leaves it without `--wal-dir`: the log that belongs to the data is beside them.
+/// As `etcdutl snapshot restore` leaves it without `--wal-dir`: the log that belongs to the data is beside
+/// them.
 #[tokio::test]
 async fn restored_data_of_etcd_refuse_a_foreign_log() -> Result<()> {
     let directory = tempfile::tempdir()?;

@@ -43,8 +43,8 @@ async fn becomes_registered(service: &mut Client, token: &str, many: i64) -> Res
     .await
 }
 
-/// Three members find each other, although the service stops for a while. Further members, and members of an unknown
-/// token, are refused. A member with data does not need the service.
+/// Three members find each other, although the service stops for a while. Further members, and members of an
+/// unknown token, are refused. A member with data does not need the service.
 async fn three_meet(start: impl Fn(&Path) -> Result<Server>) -> Result<()> {
     let directory = TempDir::new()?;
     let path = |name: &str| directory.path().join(name);

@@ -1,4 +1,5 @@
-//! Disks that are full, become read-only, or do not answer: real file systems in a mount namespace of the test.
+//! Disks that are full, become read-only, or do not answer: real file systems in a mount namespace of the
+//! test.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -37,8 +38,8 @@ struct Disk {
 }
 
 impl Disk {
-    /// Mounts a file system with the shell command `mount`, which gets the directory as `$1` and a directory for
-    /// other files as `$2`.
+    /// Mounts a file system with the shell command `mount`, which gets the directory as `$1` and a directory
+    /// for other files as `$2`.
     fn mount(mount: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let mounted = directory.path().join("disk");
@@ -572,8 +573,8 @@ async fn streams_beside_a_stalled_disk(has_auth: bool) -> Result<()> {
     Ok(())
 }
 
-/// Without space for a snapshot a member refuses it and goes on. It catches up once the data fit, and needs no
-/// space for a second copy.
+/// Without space for a snapshot a member refuses it and goes on. It catches up once the data fit, and needs
+/// no space for a second copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {

@@ -30,7 +30,8 @@ async fn deleted_after(client: &mut Client, revision: i64) -> Result<Vec<String>
     Ok(keys)
 }
 
-/// Moves keys between two leases, until `short` has `a` and `b`, and `long` has `c`. Returns the last revision.
+/// Moves keys between two leases, until `short` has `a` and `b`, and `long` has `c`. Returns the last
+/// revision.
 async fn move_keys(client: &mut Client, short: i64, long: i64) -> Result<i64> {
     for (key, lease) in [("a", short), ("b", long), ("c", short), ("d", short), ("b", short), ("c", long)] {
         client.put(key, "v", on(lease)).await?;
@@ -93,7 +94,8 @@ async fn a_lease_expires_after_a_restart_with_its_current_keys() -> Result<()> {
     Ok(())
 }
 
-/// A member that is stopped, or whose machine is suspended or moved, can renew nothing meanwhile. The subject is real time.
+/// A member that is stopped, or whose machine is suspended or moved, can renew nothing meanwhile. The subject
+/// is real time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_in_which_the_member_sleeps_counts_for_no_lease() -> Result<()> {
     const TTL: Duration = Duration::from_secs(3);

@@ -156,8 +156,8 @@ impl Http2 {
         self.0.write_all(bytes)
     }
 
-    /// Sends `bytes` up to `times` times, without reading answers. Returns the number, and true if the server has
-    /// disconnected or stopped reading.
+    /// Sends `bytes` up to `times` times, without reading answers. Returns the number, and true if the server
+    /// has disconnected or stopped reading.
     pub(crate) fn flood(&mut self, times: usize, mut bytes: impl FnMut(usize) -> Vec<u8>) -> (usize, bool) {
         for number in 0..times {
             if self.send(&bytes(number)).is_err() {

@@ -1,9 +1,9 @@
-//! Repeatedly kills the server under load: acknowledged writes survive, no write takes effect twice, and revisions
-//! never go back.
+//! Repeatedly kills the server under load: acknowledged writes survive, no write takes effect twice, and
+//! revisions never go back.
 //!
-//! Each writer has its own keys and leases, and knows their expected state: the acknowledged one or, if the server
-//! was killed during a request, the one after that request. Every transaction compares and increments a counter, so a
-//! lost or repeated one makes the next one fail.
+//! Each writer has its own keys and leases, and knows their expected state: the acknowledged one or, if the
+//! server was killed during a request, the one after that request. Every transaction compares and increments
+//! a counter, so a lost or repeated one makes the next one fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -200,8 +200,8 @@ async fn acknowledged_requests_take_effect_once() -> Result<()> {
         for writer in writers.drain(..) {
             running.push(tokio::spawn(writer.run(server.client_with_deadline().await?, Arc::clone(&round))));
         }
-        // Later rounds are longer, so that kills hit different phases of the flusher. In every third round the server
-        // is idle when it is killed, so its state must be exactly the same after the restart.
+        // Later rounds are longer, so that kills hit different phases of the flusher. In every third round
+        // the server is idle when it is killed, so its state must be exactly the same after the restart.
         let enough = 40 + number * 60;
         let mut client = server.client().await?;
         if number % 2 == 1 {
@@ -247,8 +247,9 @@ async fn acknowledged_requests_take_effect_once() -> Result<()> {
                     "round {number}: (hash, compacted, revision)"
                 );
             }
-            // The compacted revision itself has two hashes: the one before its compaction, and one without what that removes.
-            // A kill that undoes the first steps of a compaction may bring back the other one.
+            // The compacted revision itself has two hashes: the one before its compaction, and one without
+            // what that removes. A kill that undoes the first steps of a compaction may bring back the other
+            // one.
             if current.1 == compacted && revision > compacted {
                 let after = hash(&mut client, revision).await?;
                 assert_eq!(

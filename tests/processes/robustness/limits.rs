@@ -1,5 +1,5 @@
-//! Requests at each limit, one below and one above it. Accepted requests can be read after a restart and from a
-//! backup.
+//! Requests at each limit, one below and one above it. Accepted requests can be read after a restart and from
+//! a backup.
 
 use anyhow::{Context as _, Result};
 use api::etcdserverpb::request_op::Request;

@@ -1,5 +1,5 @@
-//! The server as a process: under `kill -9`, with slow, many and hostile clients, full quotas, damaged directories,
-//! and all ways to start and stop it.
+//! The server as a process: under `kill -9`, with slow, many and hostile clients, full quotas, damaged
+//! directories, and all ways to start and stop it.
 #![allow(clippy::unwrap_used)]
 
 mod access_log;

@@ -44,7 +44,8 @@ async fn deletions(client: &Client, from: i64, keys: usize) -> Result<Range<i64>
     Ok(revisions[0]..revisions[keys - 1])
 }
 
-/// Without batches, all revocations would enter the log together, and no put could get a revision between them.
+/// Without batches, all revocations would enter the log together, and no put could get a revision between
+/// them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_that_expire_in_the_same_second_do_not_block_puts() -> Result<()> {
     const KEPT: usize = 1_000;

@@ -61,7 +61,8 @@ impl OtherClient {
         Ok(())
     }
 
-    /// Stops the client. Fails unless all its requests succeeded. Returns the largest growth of the server's memory.
+    /// Stops the client. Fails unless all its requests succeeded. Returns the largest growth of the server's
+    /// memory.
     pub(crate) async fn end(self) -> Result<u64> {
         self.stop.store(true, Ordering::SeqCst);
         Ok(self.work.await??.saturating_sub(self.before))
@@ -69,8 +70,9 @@ impl OtherClient {
 
     /// As [`OtherClient::end`], and fails if the server's memory grew by `bytes`.
     ///
-    /// This is for input of a fixed size that no metric accounts for, where only the memory shows that the server does not
-    /// keep it. `bytes` must be far above the server's buffers, so that scheduling cannot matter.
+    /// This is for input of a fixed size that no metric accounts for, where only the memory shows that the
+    /// server does not keep it. `bytes` must be far above the server's buffers, so that scheduling cannot
+    /// matter.
     pub(crate) async fn end_bounded(self, what: &str, bytes: u64) -> Result<()> {
         let grown = self.end().await.with_context(|| what.to_owned())?;
         println!("{what}: the server grew by {} MiB, of {} allowed", grown >> 20, bytes >> 20);

@@ -32,7 +32,8 @@ async fn start(directory: &std::path::Path) -> Result<Server> {
     with_pods(Server::start(directory, &["--unsafe-no-fsync", "--memory-limit=512MiB"])?).await
 }
 
-/// A member that is short of memory because of its keys, so that each kind of work has only its floor of 2 MiB.
+/// A member that is short of memory because of its keys, so that each kind of work has only its floor of 2
+/// MiB.
 async fn start_short(directory: &std::path::Path) -> Result<Server> {
     start_short_with(directory, &[]).await
 }
@@ -61,7 +62,8 @@ fn responses(server: &Server, name: &str) -> f64 {
     metric(server, &format!("cairn_budget_{name}{{resource=\"response_bytes\"}}"))
 }
 
-/// The waiting and the refused requests of each client that `cairn top` lists. `cairn status` must list clients, too.
+/// The waiting and the refused requests of each client that `cairn top` lists. `cairn status` must list
+/// clients, too.
 fn listed_clients(server: &Server) -> Result<Vec<(usize, usize)>> {
     let mut rows = Vec::new();
     for command in [&["status"][..], &["top", "--once"]] {
@@ -444,7 +446,8 @@ async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result
         observers.push(observer);
     }
     let options = etcd_client::ProclaimOptions::new().with_leader(leader);
-    // On another connection: the values that are not read yet can fill the client's window before the response is sent.
+    // On another connection: the values that are not read yet can fill the client's window before the
+    // response is sent.
     server.client().await?.proclaim(vec![2; 100_000], Some(options)).await?;
     for next in futures_util::future::join_all(observers.iter_mut().map(|one| one.message())).await {
         assert_eq!(next?.unwrap().kv().unwrap().value(), [2; 100_000]);
@@ -527,7 +530,8 @@ async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     Ok(())
 }
 
-/// As behind a proxy, the rest of the first put comes only after the whole second one, which waits for the memory of the first.
+/// As behind a proxy, the rest of the first put comes only after the whole second one, which waits for the
+/// memory of the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_that_waits_does_not_block_the_one_before_it() -> Result<()> {
     use std::io::Write as _;

@@ -25,7 +25,8 @@ async fn no_space_alarms(client: &mut Client) -> Result<Vec<u64>> {
     Ok(alarms.into_iter().map(|(member, _)| member).collect())
 }
 
-/// Waits until no member uses more than `bytes`. Other members than the one that was asked compact after the answer.
+/// Waits until no member uses more than `bytes`. Other members than the one that was asked compact after the
+/// answer.
 async fn every_member_has_made_space(client: &mut Client, bytes: i64) -> Result<()> {
     for member in client.member_list().await?.members() {
         let mut of_member = Client::connect(member.client_urls(), None).await?;

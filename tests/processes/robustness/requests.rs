@@ -1,5 +1,5 @@
-//! Random requests to every service and random messages of peers: well-formed, with unusual contents. None of them
-//! stops a member, also not at its next start, and all members keep the same data.
+//! Random requests to every service and random messages of peers: well-formed, with unusual contents. None of
+//! them stops a member, also not at its next start, and all members keep the same data.
 //!
 //! `CAIRN_TEST_REQUESTS_TURNS` sets the number of runs, and `CAIRN_TEST_REQUESTS_SEED` the first seed.
 
@@ -131,8 +131,8 @@ impl RandomMessages {
     fn message(&mut self, kind: &MessageDescriptor, depth: usize) -> DynamicMessage {
         let mut message = DynamicMessage::new(kind.clone());
         for field in kind.fields() {
-            // Fields that select something are always set. Flags and filters are rare, since they make most answers
-            // empty.
+            // Fields that select something are always set. Flags and filters are rare, since they make most
+            // answers empty.
             let rest = if matches!(field.name(), "key" | "name" | "request") { 12 } else { 2 };
             if field.containing_oneof().is_none() && !self.one_in(rest) {
                 self.set(&mut message, &field, depth);
@@ -168,8 +168,8 @@ impl RandomMessages {
         Ok(raftpb::Entry { r#type: Some(r#type), data: Some(data.into()), ..raftpb::Entry::default() })
     }
 
-    /// A message of a stranger to a member. Messages of a leader are harmless ones, since the member would believe
-    /// them.
+    /// A message of a stranger to a member. Messages of a leader are harmless ones, since the member would
+    /// believe them.
     fn raft(&mut self, pool: &DescriptorPool, to: u64, term: u64) -> Result<Vec<u8>> {
         let kind = self.of(&[
             MessageType::MsgProp,

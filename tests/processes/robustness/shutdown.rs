@@ -108,7 +108,8 @@ async fn an_idle_server_exits_at_once_and_can_be_restarted() -> Result<()> {
     Ok(())
 }
 
-/// etcd's Go client logs in before it resumes a watch. A token of the stopping process would end that watch for good.
+/// etcd's Go client logs in before it resumes a watch. A token of the stopping process would end that watch
+/// for good.
 #[test]
 fn a_client_gets_goaway_before_its_watch_closes() -> Result<()> {
     let directory = tempfile::tempdir()?;

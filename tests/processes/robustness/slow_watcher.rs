@@ -12,7 +12,8 @@ use crate::support::{metric, wait_for_slow_watchers};
 /// The bytes of events that the member queues for a stream.
 const QUEUE_BYTES: usize = 8 << 20;
 
-/// Fails unless so many watchers of one stream have fallen behind, and their queue of events of `length` bytes is bounded.
+/// Fails unless so many watchers of one stream have fallen behind, and their queue of events of `length`
+/// bytes is bounded.
 async fn are_left_behind(server: &Server, watchers: usize, length: usize) -> Result<()> {
     wait_for_slow_watchers(server, watchers).await?;
     // The watchers share their events, and each counts them.

@@ -1,5 +1,5 @@
-//! Thousands of watches, renewals and grants in valid calls, from clients that read the answers and from clients that
-//! do not.
+//! Thousands of watches, renewals and grants in valid calls, from clients that read the answers and from
+//! clients that do not.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read, Write as _};
@@ -76,8 +76,8 @@ async fn a_hundred_thousand_watches_on_one_stream() -> Result<()> {
     other.end().await?;
     drop(answers);
 
-    // The same from a client that reads no answers. The server reads its requests only as long as it has space for
-    // the answers.
+    // The same from a client that reads no answers. The server reads its requests only as long as it has
+    // space for the answers.
     let mut other = OtherClient::start(&server).await?;
     let answers = watches.watch(flood(MANY, create)).await?;
     other.served(ROUNDS).await?;
@@ -87,8 +87,8 @@ async fn a_hundred_thousand_watches_on_one_stream() -> Result<()> {
     Ok(())
 }
 
-/// Sends so many messages on each of some streams, in turn. Each is in a frame of its own, and they are sent as fast as the
-/// server's windows allow, as Go's clients do. Returns the answers of each stream.
+/// Sends so many messages on each of some streams, in turn. Each is in a frame of its own, and they are sent
+/// as fast as the server's windows allow, as Go's clients do. Returns the answers of each stream.
 fn at_once(
     port: u16,
     path: &str,
@@ -215,8 +215,8 @@ async fn many_renewals_and_grants_at_once() -> Result<()> {
     let server = Server::start(directory.path(), &["--unsafe-no-fsync"])?;
     let mut leases = LeaseClient::new(channel(&server).await?);
     let id = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await?.into_inner().id;
-    // Each renewal is in a frame of its own, and all are sent before the first answer, as etcd's client does for all
-    // its leases. Every second one is for an unknown lease.
+    // Each renewal is in a frame of its own, and all are sent before the first answer, as etcd's client does
+    // for all its leases. Every second one is for an unknown lease.
     let of = move |number: usize| if number.is_multiple_of(2) { (id, 600) } else { (i64::MAX, 0) };
     let other = OtherClient::start(&server).await?;
     let port = server.client_port();

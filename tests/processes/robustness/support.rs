@@ -11,7 +11,8 @@ pub(crate) fn metric(server: &Server, name: &str) -> f64 {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
 }
 
-/// Waits until so many watchers are behind. The member queues no new events for them, and they read the store later.
+/// Waits until so many watchers are behind. The member queues no new events for them, and they read the store
+/// later.
 pub(crate) async fn wait_for_slow_watchers(server: &Server, watchers: usize) -> Result<()> {
     let are_behind = || metric(server, "etcd_debugging_mvcc_slow_watcher_total") == watchers as f64;
     tests::wait_for("the watchers are behind", async || are_behind().then_some(())).await

@@ -1,4 +1,5 @@
-//! A watch client that shows how responses are framed, over gRPC, JSON and WebSockets. It reads only when it is asked to.
+//! A watch client that shows how responses are framed, over gRPC, JSON and WebSockets. It reads only when it
+//! is asked to.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

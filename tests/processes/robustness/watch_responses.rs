@@ -1,5 +1,5 @@
-//! A stream that keeps up gets one response per revision and watcher, each in its own frame. One that is behind gets batches.
-//! The same checks run against etcd.
+//! A stream that keeps up gets one response per revision and watcher, each in its own frame. One that is
+//! behind gets batches. The same checks run against etcd.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ const QUIET: [u8; 3] = *b"/q/";
 /// So many responses can wait in etcd while a stream keeps up.
 const ETCD_BUFFER: u64 = 128;
 
-/// Writes `count` keys at once, and deletes them at once by revoking their leases if `expires`. Returns the sorted revisions.
+/// Writes `count` keys at once, and deletes them at once by revoking their leases if `expires`. Returns the
+/// sorted revisions.
 async fn burst(writer: &Client, count: u64, size: usize, expires: bool) -> Result<Vec<i64>> {
     let write = async |number: u64| {
         let mut writer = writer.clone();
@@ -36,7 +37,8 @@ async fn burst(writer: &Client, count: u64, size: usize, expires: bool) -> Resul
     Ok(revisions)
 }
 
-/// The client takes only one response from a frame, and one event from a response. It reads after a random number of bursts.
+/// The client takes only one response from a frame, and one event from a response. It reads after a random
+/// number of bursts.
 async fn keeps_up(writer: &Client, interface: Interface, port: u16, seed: u64) -> Result<()> {
     let mut random = Random::new(seed);
     let watchers = 1 + random.below(3);
@@ -62,7 +64,8 @@ async fn keeps_up(writer: &Client, interface: Interface, port: u16, seed: u64) -
     Ok(())
 }
 
-/// The client reads nothing during the writes, which make more responses than all buffers between it and the server hold.
+/// The client reads nothing during the writes, which make more responses than all buffers between it and the
+/// server hold.
 async fn falls_behind(writer: &Client, interface: Interface, port: u16) -> Result<()> {
     const WATCHERS: usize = 50;
     let mut client = block_in_place(|| WatchClient::open(interface, port, &[BUSY; WATCHERS]))?;

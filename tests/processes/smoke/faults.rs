@@ -1,5 +1,5 @@
-//! Concurrent clients while members are killed. [`Load::finish`] checks that no acknowledged write is lost, that the
-//! history is linearizable, and that all members have the same data.
+//! Concurrent clients while members are killed. [`Load::finish`] checks that no acknowledged write is lost,
+//! that the history is linearizable, and that all members have the same data.
 
 use anyhow::{Context as _, Result};
 use tests::{Cluster, Plan};

@@ -1,7 +1,8 @@
 //! The main job of Cairn, on the real binary, with an etcd client that others have written.
 //!
-//! These tests are part of `cargo test --workspace`, so they run unoptimised, and on machines that stall. They count
-//! operations, and assert nothing about time. `scripts/test/system` tests the same subjects in depth.
+//! These tests are part of `cargo test --workspace`, so they run unoptimised, and on machines that stall.
+//! They count operations, and assert nothing about time. `scripts/test/system` tests the same subjects in
+//! depth.
 
 mod backup;
 #[cfg(target_os = "linux")]

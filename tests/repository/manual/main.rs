@@ -1,9 +1,9 @@
-//! Replays the manual: types every block of README.md and of the pages in `docs/` into a shell, in the order of the
-//! page, and compares the output with the page.
+//! Replays the manual: types every block of README.md and of the pages in `docs/` into a shell, in the order
+//! of the page, and compares the output with the page.
 //!
-//! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, in which every command must succeed.
-//! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason. The guides that need several machines or a
-//! service are executed by the suite `guides` instead.
+//! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, in which every
+//! command must succeed. Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason. The
+//! guides that need several machines or a service are executed by the suite `guides` instead.
 //!
 //! The pages use default ports, so each session runs in a network namespace of its own.
 
@@ -49,7 +49,8 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
 
 const MEMBER: &str = "cairn 2> cairn.log &";
 
-/// What is typed into one shell, in order: pages, and commands that bring about what the next page starts from.
+/// What is typed into one shell, in order: pages, and commands that bring about what the next page starts
+/// from.
 const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "README.md"],
     &[MEMBER, "docs/README.zh.md"],

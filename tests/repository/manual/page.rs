@@ -40,8 +40,8 @@ fn script(text: &[&str]) -> Vec<Step> {
     vec![Step { command: text.join("\n"), output: String::new() }]
 }
 
-/// Splits a session into commands after `$ `, each with the lines up to the next one. A here-document belongs to its
-/// command.
+/// Splits a session into commands after `$ `, each with the lines up to the next one. A here-document belongs
+/// to its command.
 fn session(text: &[&str]) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut document: Option<String> = None;

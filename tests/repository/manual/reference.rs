@@ -1,5 +1,6 @@
-//! Generates `docs/reference/commands.md` and `metrics.md`, and fails if they are out of date. `UPDATE_GOLDEN=1` rewrites
-//! them. `flags.md` is generated next to the table of flags, in `crates/cairn/src/help.rs`.
+//! Generates `docs/reference/commands.md` and `metrics.md`, and fails if they are out of date.
+//! `UPDATE_GOLDEN=1` rewrites them. `flags.md` is generated next to the table of flags, in
+//! `crates/cairn/src/help.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -59,8 +60,8 @@ fn cairn(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// All subcommands, each as its words, from the bash completion script. The script has a case `PARENT,WORD)` for each
-/// subcommand, followed by `cmd="LABEL"`.
+/// All subcommands, each as its words, from the bash completion script. The script has a case `PARENT,WORD)`
+/// for each subcommand, followed by `cmd="LABEL"`.
 fn subcommands(script: &str, parent: &str) -> Vec<Vec<String>> {
     let lines: Vec<&str> = script.lines().map(str::trim).collect();
     let mut found = Vec::new();
@@ -207,7 +208,8 @@ fn exported() -> BTreeMap<String, Metric> {
     let access_log = format!("--access-log={}", directory.path().join("access.log").display());
     let flags = ["--metrics=extensive", "--auto-repair", &backups, &access_log];
     let server = Server::start(&directory.path().join("data"), &flags).unwrap();
-    // The health check metrics exist after the first probe of a running member, and the cluster version after the first election.
+    // The health check metrics exist after the first probe of a running member, and the cluster version after
+    // the first election.
     testkit::wait_until("the member is ready", || {
         get(server.client_port(), "/readyz").unwrap().status == 200
     });
@@ -230,7 +232,8 @@ fn exported() -> BTreeMap<String, Metric> {
     metrics
 }
 
-/// Adds the metrics that the sources in a directory declare: a string with the name, followed by one with the help text.
+/// Adds the metrics that the sources in a directory declare: a string with the name, followed by one with the
+/// help text.
 fn find_declared(directory: &Path, found: &mut BTreeMap<String, String>) {
     for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {

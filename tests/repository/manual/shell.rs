@@ -86,7 +86,8 @@ impl Shell {
         }
     }
 
-    /// As [`Shell::run`], with the status of the last command that failed. `wait` returns that of a killed member, and does not count.
+    /// As [`Shell::run`], with the status of the last command that failed. `wait` returns that of a killed
+    /// member, and does not count.
     pub(crate) fn run_script(&mut self, script: &str) -> Result<Output, String> {
         let trap = "trap 'status=$?; [[ $BASH_COMMAND = wait* ]] || failed=$status' ERR";
         self.run(&format!("failed=0; {trap}\n{script}\ntrap - ERR; (exit $failed)"))

@@ -53,7 +53,8 @@ fn commands(text: &str) -> Vec<&str> {
     lines.map(|line| line.split(" # ").next().unwrap().trim_end()).collect()
 }
 
-/// The words of a page in lower case, without code blocks, code spans and the targets of links. A flag is one word.
+/// The words of a page in lower case, without code blocks, code spans and the targets of links. A flag is one
+/// word.
 fn prose_words(text: &str) -> Vec<String> {
     let outside_blocks = text.split("```").step_by(2).collect::<Vec<_>>().join(" ");
     let outside_spans = outside_blocks.split('`').step_by(2).collect::<Vec<_>>().join(" ");
@@ -122,7 +123,8 @@ fn commands_have_one_spelling() {
     }
 }
 
-/// RHEL leaves `/usr/local/bin` out of that path. Who installs by hand adds a link, but `cairn apply` does not.
+/// RHEL leaves `/usr/local/bin` out of that path. Who installs by hand adds a link, but `cairn apply` does
+/// not.
 #[test]
 fn no_command_for_the_machines_of_apply_relies_on_the_path_of_sudo() {
     let text = fs::read_to_string(top().join("docs/production.md")).unwrap();

@@ -1,6 +1,7 @@
 //! The memory budget of a member: the resources that requests compete for, and the permits that reserve them.
 //!
-//! [`Budget`] has one pool for each [`Resource`]. A *window* is HTTP/2's flow-control window: the bytes that a client may send on a stream before the member reads them.
+//! [`Budget`] has one pool for each [`Resource`]. A *window* is HTTP/2's flow-control window: the bytes that
+//! a client may send on a stream before the member reads them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,8 @@ pub const CALL_BYTES: usize = 8 << 10;
 /// The widest window of a stream: as much as Linux's default socket buffer has in flight.
 pub const WIDE_STREAM_WINDOW: usize = 4 << 20;
 
-/// The most keys that all long writes in the Raft log may visit together. Applying that many lasts some milliseconds.
+/// The most keys that all long writes in the Raft log may visit together. Applying that many lasts some
+/// milliseconds.
 const WRITE_KEYS: usize = 200_000;
 
 /// The most snapshots that are sent to clients at a time.
@@ -31,15 +33,18 @@ const SNAPSHOTS: usize = 8;
 /// The most hashes of the whole store that are computed at a time.
 const HASHES: usize = 3;
 
-/// The threads that wait for the disk at a time. A cloud volume needs about so many reads in flight to reach its rate.
+/// The threads that wait for the disk at a time. A cloud volume needs about so many reads in flight to reach
+/// its rate.
 const DISK_READS: usize = 32;
 
-/// A small memory limit allows one disk-reading thread for each this many bytes, since the allocator keeps memory for each thread.
+/// A small memory limit allows one disk-reading thread for each this many bytes, since the allocator keeps
+/// memory for each thread.
 const LIMIT_PER_DISK_READ: usize = 16 << 20;
 
 /// For how many seconds a client may make no progress while other clients need a resource that it holds.
 const STALL_SECONDS: u32 = 10;
-/// For how many seconds a client may leave a list unread in any case. An open list retains old pages of the database.
+/// For how many seconds a client may leave a list unread in any case. An open list retains old pages of the
+/// database.
 const LIST_SECONDS: u32 = 300;
 
 /// `--overload`: what happens to work that exceeds the budget.
@@ -88,7 +93,8 @@ pub(crate) const POOLS: [Resource; 12] = [
 const AWAITED: [Resource; 3] = [Requests, Responses, Parts];
 
 impl Resource {
-    /// The resources that metrics report. `Parts` is reported under `Responses`, and `PartReads` under `Reads`.
+    /// The resources that metrics report. `Parts` is reported under `Responses`, and `PartReads` under
+    /// `Reads`.
     pub const ALL: [Resource; 10] =
         [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, DiskReads];
 
@@ -113,7 +119,8 @@ impl Resource {
         AWAITED.contains(&self) || !self.waits()
     }
 
-    /// Whether the resource is reserved before it is used, so that a request can wait for it. The other resources count memory that exists already, and waiting would free none of that.
+    /// Whether the resource is reserved before it is used, so that a request can wait for it. The other
+    /// resources count memory that exists already, and waiting would free none of that.
     pub(crate) fn waits(self) -> bool {
         !matches!(self, Queue | Watchers | Calls)
     }
@@ -157,7 +164,8 @@ impl std::error::Error for Overloaded {}
 #[must_use = "the reservation ends when the permit is dropped"]
 pub struct Permit(Held);
 
-/// Where the amount of a permit comes from: the connection's allowance, or the pool that all connections share.
+/// Where the amount of a permit comes from: the connection's allowance, or the pool that all connections
+/// share.
 #[derive(Default)]
 enum Held {
     #[default]
@@ -167,12 +175,14 @@ enum Held {
 }
 
 impl Permit {
-    /// Changes the reserved amount. This never waits: if the amount grows, later requests wait longer instead.
+    /// Changes the reserved amount. This never waits: if the amount grows, later requests wait longer
+    /// instead.
     pub fn resize(&mut self, amount: usize) {
         self.change(amount, false);
     }
 
-    /// Like [`Permit::resize`], and also records that the memory is now allocated and visible to measurements. Call it before waiting for a client to read.
+    /// Like [`Permit::resize`], and also records that the memory is now allocated and visible to
+    /// measurements. Call it before waiting for a client to read.
     pub fn settle(&mut self, bytes: usize) {
         self.change(bytes, true);
     }
@@ -185,7 +195,8 @@ impl Permit {
         }
     }
 
-    /// The amount that is held in a shared pool, which other connections may have to wait for. 0 for a permit from the connection's own allowance.
+    /// The amount that is held in a shared pool, which other connections may have to wait for. 0 for a permit
+    /// from the connection's own allowance.
     pub fn shared(&self) -> usize {
         if let Held::Pool(grant) = &self.0 { grant.amount } else { 0 }
     }
@@ -208,7 +219,8 @@ struct Shared {
     gauge: Arc<Gauge>,
     refusals: Refusals,
     stalled_readers: AtomicU64,
-    /// For each connection whose client does not read, by connection ID: for how many seconds it has not read.
+    /// For each connection whose client does not read, by connection ID: for how many seconds it has not
+    /// read.
     unread: Mutex<BTreeMap<u64, u32>>,
     arrivals: Arrivals,
     /// The disk reads that are running or waiting for a thread.
@@ -225,7 +237,8 @@ impl Drop for DiskRead {
 }
 
 impl Budget {
-    /// Creates the budget of a process with a memory limit of `limit` bytes, and `readers` threads for long reads.
+    /// Creates the budget of a process with a memory limit of `limit` bytes, and `readers` threads for long
+    /// reads.
     pub fn new(mode: Mode, limit: Option<usize>, readers: usize) -> Budget {
         let gauge = Arc::new(Gauge::default());
         let pools = POOLS.map(|resource| match resource {
@@ -252,7 +265,8 @@ impl Budget {
         budget
     }
 
-    /// Updates the memory limit, and the bytes that the process uses. If `used` is `None`, only reservations count.
+    /// Updates the memory limit, and the bytes that the process uses. If `used` is `None`, only reservations
+    /// count.
     pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
         let limit = limit.unwrap_or(usize::MAX).min(usize::MAX / 4);
         let gauge = &self.0.gauge;
@@ -260,7 +274,8 @@ impl Budget {
         self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
-        // Waiting requests may not have arrived yet, so the measurement misses their bytes. They may use half of the margin between the mark and the limit. Anything beyond that counts as used.
+        // Waiting requests may not have arrived yet, so the measurement misses their bytes. They may use half
+        // of the margin between the mark and the limit. Anything beyond that counts as used.
         let unseen = self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
         let used = used.map(|used| used + unseen).unwrap_or_else(|| {
             let reserved: usize = memory.clone().map(|pool| pool.usage().used).sum();
@@ -271,7 +286,8 @@ impl Budget {
         memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).clamp(2 << 20, 64 << 20)));
     }
 
-    /// The memory use in bytes above which memory is short. The margin up to the limit is for the floors, the allowances, and the buffers and caches of [`Shares`], which fill only after their calls were admitted.
+    /// The memory use in bytes above which memory is short. The margin up to the limit is for the floors, the
+    /// allowances, and the buffers and caches of [`Shares`], which fill only after their calls were admitted.
     pub fn mark(&self) -> usize {
         let limit = self.0.limit.load(Relaxed);
         limit - (limit / 3).min(1 << 30)
@@ -283,7 +299,8 @@ impl Budget {
         self.0.mode == Mode::Enforce && !self.0.gauge.has(needed.unwrap_or(0))
     }
 
-    /// Whether the process is more than halfway from its mark to its limit, so that buffers should be as small as possible.
+    /// Whether the process is more than halfway from its mark to its limit, so that buffers should be as
+    /// small as possible.
     pub fn is_critical(&self) -> bool {
         self.0.mode == Mode::Enforce && self.0.gauge.is_critical.load(Relaxed)
     }
@@ -313,7 +330,9 @@ impl Budget {
         self.0.gauge.stale.notified().await;
     }
 
-    /// The initial window of a stream in bytes, which is the memory that a request occupies while it waits. Under a small limit, five hundred waiting requests occupy a quarter of the limit. etcd's streams begin with the minimum, 64 KiB.
+    /// The initial window of a stream in bytes, which is the memory that a request occupies while it waits.
+    /// Under a small limit, five hundred waiting requests occupy a quarter of the limit. etcd's streams begin
+    /// with the minimum, 64 KiB.
     pub fn stream_window(&self) -> usize {
         match self.0.mode {
             Mode::Enforce => (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, 256 << 10),
@@ -326,9 +345,13 @@ impl Budget {
         self.stream_window().max(connection.windows().initial)
     }
 
-    /// Sets the final windows of a connection, after its first request that was longer than [`Budget::stream_window`].
+    /// Sets the final windows of a connection, after its first request that was longer than
+    /// [`Budget::stream_window`].
     ///
-    /// `is_distant` means that the client has a long round trip. Such a client gets a wider window only on streams that are being read, so that its waiting requests occupy no more memory than those of a near client. No window shrinks again, since Go's `net/http` can send a frame after it has acknowledged a smaller window, and h2 would reset that stream.
+    /// `is_distant` means that the client has a long round trip. Such a client gets a wider window only on
+    /// streams that are being read, so that its waiting requests occupy no more memory than those of a near
+    /// client. No window shrinks again, since Go's `net/http` can send a frame after it has acknowledged a
+    /// smaller window, and h2 would reset that stream.
     pub fn settle_window(&self, connection: &Connection, is_distant: bool) {
         let share = |divisor: usize| (self.0.limit.load(Relaxed) / divisor).min(WIDE_STREAM_WINDOW);
         // Requests that wait have reserved only the present window.
@@ -341,7 +364,8 @@ impl Budget {
         &self.0.arrivals
     }
 
-    /// Reserves bytes for reading a request that waits, if that leaves half of the queue's room to new requests.
+    /// Reserves bytes for reading a request that waits, if that leaves half of the queue's room to new
+    /// requests.
     pub fn try_read_ahead(&self, client: &Client, bytes: usize) -> Option<Permit> {
         let is_spare = |usage: &mut Usage| {
             usage.used + bytes <= self.longest_queue() / 2 && self.0.gauge.has(usage.used + bytes)
@@ -349,7 +373,8 @@ impl Budget {
         self.pool(Queue).grant_if(client, bytes, is_spare).map(Held::Pool).map(Permit)
     }
 
-    /// The most bytes that all waiting requests may hold. They need a fixed bound, because a waiting request fills its window only later, so measurements do not show it in time.
+    /// The most bytes that all waiting requests may hold. They need a fixed bound, because a waiting request
+    /// fills its window only later, so measurements do not show it in time.
     fn longest_queue(&self) -> usize {
         self.0.limit.load(Relaxed) / 3
     }
@@ -396,7 +421,8 @@ impl Budget {
         grant.map(Held::Pool).map(Permit)
     }
 
-    /// Reserves bytes that only make a call faster, such as for reading ahead. This succeeds only while the resource's total use stays within twice its floor.
+    /// Reserves bytes that only make a call faster, such as for reading ahead. This succeeds only while the
+    /// resource's total use stays within twice its floor.
     pub fn try_spare(&self, resource: Resource, client: &Client, bytes: usize) -> Option<Permit> {
         if self.0.mode != Mode::Enforce || bytes <= SMALL {
             return self.try_reserve(resource, client, bytes);
@@ -415,7 +441,8 @@ impl Budget {
         self.try_reserve(resource, client, bytes).ok_or_else(|| self.refuse(resource, client))
     }
 
-    /// Counts the memory of a call that can no longer be refused. Further calls of its connection are refused instead.
+    /// Counts the memory of a call that can no longer be refused. Further calls of its connection are refused
+    /// instead.
     pub fn count_call(&self, client: &Client, bytes: usize) -> Permit {
         let grant = self.pool(Calls).grant_if(client, bytes, |_| self.0.mode != Mode::Off);
         Permit(grant.map_or(Held::Nothing, Held::Pool))
@@ -441,7 +468,8 @@ impl Budget {
         Ok(())
     }
 
-    /// Waits for a resource. `cost` is a number of bytes for a memory resource, and otherwise the number of keys that the work visits. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
+    /// Waits for a resource. `cost` is a number of bytes for a memory resource, and otherwise the number of
+    /// keys that the work visits. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
     ///
     /// # Errors
     /// Memory is short. This cannot happen if `queued` is 0, which calls pass once they have started.
@@ -470,7 +498,9 @@ impl Budget {
         }))
     }
 
-    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles the permit, the request releases it and waits for the sum, so that two requests never wait for each other's memory.
+    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles the permit,
+    /// the request releases it and waits for the sum, so that two requests never wait for each other's
+    /// memory.
     ///
     /// # Errors
     /// As for [`Budget::reserve`].
@@ -490,14 +520,16 @@ impl Budget {
         self.reserve(Requests, client, held + more, CALL_BYTES + length).await
     }
 
-    /// Waits until the calling thread may visit `keys` keys, or do as much other work, without delaying its other connections.
+    /// Waits until the calling thread may visit `keys` keys, or do as much other work, without delaying its
+    /// other connections.
     pub async fn pace(&self, client: &Client, keys: usize) {
         if self.0.mode == Mode::Enforce {
             crate::pace::turn(client, keys).await;
         }
     }
 
-    /// Whether to cancel a response whose client has read nothing for `seconds` seconds. A cancellation is counted in [`Budget::stalled_readers`].
+    /// Whether to cancel a response whose client has read nothing for `seconds` seconds. A cancellation is
+    /// counted in [`Budget::stalled_readers`].
     pub fn should_cancel_response(&self, connection: &Connection, seconds: u32) -> bool {
         // The caller's timer can fire for the first time at once, so one second proves no stall.
         if seconds > 1 {
@@ -516,7 +548,8 @@ impl Budget {
         should_cancel
     }
 
-    /// Returns the connections that have left a response unread since the last call: the seconds without a read, by connection ID.
+    /// Returns the connections that have left a response unread since the last call: the seconds without a
+    /// read, by connection ID.
     pub fn take_unread(&self) -> BTreeMap<u64, u32> {
         std::mem::take(&mut self.0.unread.lock())
     }

@@ -1,6 +1,8 @@
-//! The account of a client connection: the resources that it holds, and whether its client still sends and reads.
+//! The account of a client connection: the resources that it holds, and whether its client still sends and
+//! reads.
 //!
-//! A *window* is HTTP/2's flow-control window of a stream. An *upload* is a long request that is still arriving.
+//! A *window* is HTTP/2's flow-control window of a stream. An *upload* is a long request that is still
+//! arriving.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -67,7 +69,8 @@ pub struct Arrivals {
 /// A number of bytes from a connection's allowance, which are released when this is dropped.
 pub(crate) struct Allowance(Connection, usize);
 
-/// A guard for a range response that is being sent. After a compaction such a list retains old pages of the database, so it may not stall forever.
+/// A guard for a range response that is being sent. After a compaction such a list retains old pages of the
+/// database, so it may not stall forever.
 pub struct OpenList(Connection);
 
 impl Connection {
@@ -100,7 +103,8 @@ impl Connection {
         self.0.allowance.fetch_update(SeqCst, SeqCst, add).ok().map(|_| Allowance(self.clone(), bytes))
     }
 
-    /// Waits until the allowance has room. This is only a shortcut past the queue of a pool, and need not be fair.
+    /// Waits until the allowance has room. This is only a shortcut past the queue of a pool, and need not be
+    /// fair.
     pub(crate) async fn allowance(&self, bytes: usize) -> Allowance {
         loop {
             if let Some(allowance) = self.try_allowance(bytes) {

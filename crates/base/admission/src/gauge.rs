@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicIsize};
 
 use tokio::sync::Notify;
 
-/// A thread requests a new measurement each time it has reserved this many bytes. So an idle member need not poll.
+/// A thread requests a new measurement each time it has reserved this many bytes. So an idle member need not
+/// poll.
 const REPORTED_BYTES: usize = 1 << 20;
 
 thread_local! {
@@ -28,7 +29,8 @@ pub(crate) struct Gauge {
 }
 
 impl Gauge {
-    /// Whether `bytes` can be promised. Existing promises count twice, which keeps room for the resources that cannot wait.
+    /// Whether `bytes` can be promised. Existing promises count twice, which keeps room for the resources
+    /// that cannot wait.
     pub(crate) fn can_promise(&self, bytes: usize) -> bool {
         self.has(bytes.saturating_add(2 * self.promised.load(Relaxed).max(0) as usize))
     }
@@ -38,7 +40,8 @@ impl Gauge {
         usize::try_from(self.free.load(Relaxed)).is_ok_and(|free| bytes <= free)
     }
 
-    /// Counts a reservation, or a release if `bytes` is negative. A promise is memory that is not allocated yet.
+    /// Counts a reservation, or a release if `bytes` is negative. A promise is memory that is not allocated
+    /// yet.
     pub(crate) fn add(&self, bytes: isize, is_promise: bool) {
         match is_promise {
             true => self.promised.fetch_add(bytes, Relaxed),

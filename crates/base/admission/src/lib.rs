@@ -1,11 +1,14 @@
 //! Admission control: one memory budget for the work in flight, and fair turns for long work.
 //!
 //! # The problem
-//! A request of fifty bytes can ask for the whole store, and a client can send a thousand of them and read none. A member
-//! that starts every request at once runs out of memory, and all other clients wait behind that one.
+//! A request of fifty bytes can ask for the whole store, and a client can send a thousand of them and read
+//! none. A member that starts every request at once runs out of memory, and all other clients wait behind
+//! that one.
 //!
 //! # The idea
-//! The member measures the memory of its process ([`Budget::measured`]). Memory is *short* once that exceeds the *mark*, which is two thirds of the limit, or 1 GiB below a large limit. A call holds a [`Permit`] for each [`Resource`] that it uses:
+//! The member measures the memory of its process ([`Budget::measured`]). Memory is *short* once that exceeds
+//! the *mark*, which is two thirds of the limit, or 1 GiB below a large limit. A call holds a [`Permit`] for
+//! each [`Resource`] that it uses:
 //!
 //! | resource | unit | held for |
 //! |---|---|---|
@@ -18,22 +21,23 @@
 //! | `Writes` | keys | a long write, for which all other entries have to wait |
 //! | `Snapshots`, `Hashes` | threads | a snapshot for a client, a hash of the whole store |
 //!
-//! 1. **Any call may use the memory that is free.** `Requests`, `Responses` and `Parts` are *promised*: they are reserved
-//!    before they are allocated, and wait for room. `Queue`, `Calls` and `Watchers` count memory that exists already, and are
-//!    refused if memory is short. Promises never cause a refusal. A connection that holds promised memory leaves room for
-//!    connections that hold none, so that slow links do not stop other clients.
-//! 2. **Each resource has a *floor*, and each connection an *allowance*:** amounts that are granted even if memory is short.
-//!    A call reserves `Requests`, `Responses` and `Parts` in that order, and never waits for a resource that it holds. So the
-//!    floors let every call finish.
-//! 3. **Nothing overtakes the request whose turn is next**, unless it waits for its own connection. Turns go by user
-//!    and then by connection, weighted by cost (weighted fair queueing). Work that is too short to move to another thread takes turns
-//!    on the thread of its connection ([`Budget::pace`]).
-//! 4. **A call is canceled only if its client makes no progress**, and only if it holds a resource that other calls lack
-//!    ([`Budget::should_cancel_response`]).
+//! 1. **Any call may use the memory that is free.** `Requests`, `Responses` and `Parts` are *promised*: they
+//!    are reserved before they are allocated, and wait for room. `Queue`, `Calls` and `Watchers` count memory
+//!    that exists already, and are refused if memory is short. Promises never cause a refusal. A connection
+//!    that holds promised memory leaves room for connections that hold none, so that slow links do not stop
+//!    other clients.
+//! 2. **Each resource has a *floor*, and each connection an *allowance*:** amounts that are granted even if
+//!    memory is short. A call reserves `Requests`, `Responses` and `Parts` in that order, and never waits for
+//!    a resource that it holds. So the floors let every call finish.
+//! 3. **Nothing overtakes the request whose turn is next**, unless it waits for its own connection. Turns go
+//!    by user and then by connection, weighted by cost (weighted fair queueing). Work that is too short to
+//!    move to another thread takes turns on the thread of its connection ([`Budget::pace`]).
+//! 4. **A call is canceled only if its client makes no progress**, and only if it holds a resource that other
+//!    calls lack ([`Budget::should_cancel_response`]).
 //!
 //! # Left out
-//! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has passed, and
-//! counts the seconds without progress. Raft, lease renewals and health checks never come here.
+//! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has
+//! passed, and counts the seconds without progress. Raft, lease renewals and health checks never come here.
 
 mod budget;
 mod connection;

@@ -53,7 +53,8 @@ impl MemoryLimit {
     }
 }
 
-/// The lowest memory limit of the cgroups (v1 or v2) that this process is in, or else the memory of the machine.
+/// The lowest memory limit of the cgroups (v1 or v2) that this process is in, or else the memory of the
+/// machine.
 pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
@@ -62,7 +63,9 @@ pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     groups.lines().filter_map(|line| group_limit(line, &read)).chain(machine).min()
 }
 
-/// The lowest memory limit of the cgroup in a line of `/proc/self/cgroup`, and of all its ancestors. A container may see its own cgroup as the root. In that case only cgroup v1 shows the ancestors' limit, in `memory.stat`.
+/// The lowest memory limit of the cgroup in a line of `/proc/self/cgroup`, and of all its ancestors. A
+/// container may see its own cgroup as the root. In that case only cgroup v1 shows the ancestors' limit, in
+/// `memory.stat`.
 fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let (root, names, stat, group): (_, &[&str], _, _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
         [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], None, group),
@@ -74,24 +77,30 @@ fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usi
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
     let files =
         |name: &'static str| groups.filter_map(move |group| read(&Path::new(root).join(group).join(name)));
-    // Read only the innermost cgroup's `memory.stat`: for an outer one, the kernel would sum the statistics of all its descendants.
+    // Read only the innermost cgroup's `memory.stat`: for an outer one, the kernel would sum the statistics
+    // of all its descendants.
     let stat = stat.and_then(|name| files(name).next()).unwrap_or_default();
     let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     let limits = names.iter().flat_map(|name| files(name)).chain(inherited.map(str::to_owned));
-    // An unset limit has no effect: v2's "max" does not parse, and v1's value exceeds the memory of any machine.
+    // An unset limit has no effect: v2's "max" does not parse, and v1's value exceeds the memory of any
+    // machine.
     limits.filter_map(|limit| limit.trim().parse().ok()).min()
 }
 
 /// The division of a memory limit, in bytes. The rest is for the index, leases and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// The memory that is planned for requests and responses. Together they may use all free memory, but a single decoded request only this much.
+    /// The memory that is planned for requests and responses. Together they may use all free memory, but a
+    /// single decoded request only this much.
     pub in_flight: usize,
     /// Applied changes that are not flushed.
     pub write_buffer: usize,
-    /// The Raft log in memory, and the messages that wait for other members. A replica has neither, and uses this share for the entries that it requests ahead.
+    /// The Raft log in memory, and the messages that wait for other members. A replica has neither, and uses
+    /// this share for the entries that it requests ahead.
     pub log: usize,
-    /// redb's page cache. Puts fill it with the pages that they write, so every busy member uses all of it. Other pages are read from the system's file cache. The maximum was measured with lists of 500 small keys: half of it costs a fifth more CPU time, and doubling it saves none.
+    /// redb's page cache. Puts fill it with the pages that they write, so every busy member uses all of it.
+    /// Other pages are read from the system's file cache. The maximum was measured with lists of 500 small
+    /// keys: half of it costs a fifth more CPU time, and doubling it saves none.
     pub cache: usize,
     /// The cache for the records of single keys. It gets what the page cache leaves of 1/32 of the limit.
     pub records: usize,

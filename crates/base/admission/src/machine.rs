@@ -10,8 +10,9 @@ const MAX_SHARDS: usize = 32;
 /// The shards for which the smallest limits of memory and files have room.
 const BASE_SHARDS: usize = 2;
 
-/// The memory limit for each shard. mimalloc keeps pages of every block size for each thread, and only that thread frees them, while
-/// it allocates. After a burst of large values that is up to 4 MiB, which stays below 1/16 of the limit.
+/// The memory limit for each shard. mimalloc keeps pages of every block size for each thread, and only that
+/// thread frees them, while it allocates. After a burst of large values that is up to 4 MiB, which stays
+/// below 1/16 of the limit.
 const MEMORY_PER_SHARD: usize = 64 << 20;
 
 /// The files for the WAL, the database, other members and [`BASE_SHARDS`] (etcd's number).
@@ -64,8 +65,9 @@ impl Machine {
         shards.clamp(2, 16)
     }
 
-    /// The bytes that the watch streams of one shard may queue, if `events` is their share. The first shards have all streams under
-    /// a light load, so their part does not shrink with more cores. The others together get less than as much again.
+    /// The bytes that the watch streams of one shard may queue, if `events` is their share. The first shards
+    /// have all streams under a light load, so their part does not shrink with more cores. The others
+    /// together get less than as much again.
     pub fn event_bytes(events: usize, shard: usize, shards: usize) -> usize {
         events / if shard < BASE_SHARDS { shards.min(BASE_SHARDS) } else { shards }
     }
@@ -75,12 +77,14 @@ impl Machine {
         self.cores.saturating_sub(1).clamp(1, 8)
     }
 
-    /// The threads that read a database at the start. With a cold cache they mostly wait for the disk, so even two cores have eight.
+    /// The threads that read a database at the start. With a cold cache they mostly wait for the disk, so
+    /// even two cores have eight.
     pub fn startup_threads(self) -> usize {
         self.shards().max(4 * self.cores.min(BASE_SHARDS))
     }
 
-    /// The largest file that is read ahead. The page cache counts against a cgroup's limit, and what does not fit is read twice.
+    /// The largest file that is read ahead. The page cache counts against a cgroup's limit, and what does not
+    /// fit is read twice.
     pub fn read_ahead_bytes(self) -> u64 {
         self.memory.map_or(u64::MAX, |memory| memory as u64 / 2).min(8 << 30)
     }

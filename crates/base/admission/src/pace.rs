@@ -1,7 +1,8 @@
 //! Turns for work that runs on the thread of its connection.
 //!
-//! A list of 1,000 keys is too short to be worth another thread. But thousands of them can be ready at once, and the thread
-//! would read no socket until all are done. So each thread has a pool for the work between two polls of its sockets.
+//! A list of 1,000 keys is too short to be worth another thread. But thousands of them can be ready at once,
+//! and the thread would read no socket until all are done. So each thread has a pool for the work between two
+//! polls of its sockets.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! The pool of one resource: how much of it is held, and which waiting request is served next.
 //!
-//! Waiting requests are ordered by weighted fair queueing. A *flow* is the requests of one class on one connection. A *party* is a user, or the priority class. Parties get equal shares, and the flows of a party divide its share.
+//! Waiting requests are ordered by weighted fair queueing. A *flow* is the requests of one class on one
+//! connection. A *party* is a user, or the priority class. Parties get equal shares, and the flows of a party
+//! divide its share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ const PRIORITY_WEIGHT: u128 = 3;
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The total amount. In a budget's report, all memory resources have the same capacity, which they share. Inside a pool, this is the floor.
+    /// The total amount. In a budget's report, all memory resources have the same capacity, which they share.
+    /// Inside a pool, this is the floor.
     pub capacity: usize,
     /// The part of the capacity that is not granted now, because the process is short of memory.
     pub withheld: usize,
@@ -84,7 +87,8 @@ struct Flow {
 struct Waiter {
     client: Client,
     amount: usize,
-    /// The request's cost in virtual time. It is scaled up, so that dividing it among many parties loses little precision.
+    /// The request's cost in virtual time. It is scaled up, so that dividing it among many parties loses
+    /// little precision.
     cost: u128,
     granted: oneshot::Sender<Grant>,
 }
@@ -114,7 +118,9 @@ impl Pool {
         self.state.lock().usage
     }
 
-    /// The memory that must be free to serve the request whose turn is next. For `Requests` this leaves out [`Pool::required_headroom`], because an upload that waits only for its own connection is no sign of a shortage.
+    /// The memory that must be free to serve the request whose turn is next. For `Requests` this leaves out
+    /// [`Pool::required_headroom`], because an upload that waits only for its own connection is no sign of a
+    /// shortage.
     pub(crate) fn next_need(&self) -> Option<usize> {
         let state = self.state.lock();
         let (_, next) = state.first_waiters().next()?;
@@ -128,7 +134,9 @@ impl Pool {
 
     /// The bytes that must be free before this client's connection gets more of the resource.
     ///
-    /// A slow link holds its memory for long, so a connection that holds some must leave room for connections that hold none. Uploads must leave the most room: they gain little by running concurrently, and their memory is not in use yet.
+    /// A slow link holds its memory for long, so a connection that holds some must leave room for connections
+    /// that hold none. Uploads must leave the most room: they gain little by running concurrently, and their
+    /// memory is not in use yet.
     fn required_headroom(&self, usage: &Usage, client: &Client) -> usize {
         match self.resource {
             _ if client.connection.held(self.resource) == 0 => 0,
@@ -137,7 +145,8 @@ impl Pool {
         }
     }
 
-    /// Whether a request must wait because its own connection holds too much (see [`Pool::required_headroom`]).
+    /// Whether a request must wait because its own connection holds too much (see
+    /// [`Pool::required_headroom`]).
     fn is_held_back(&self, usage: &Usage, client: &Client) -> bool {
         let left = self.required_headroom(usage, client);
         left > 0 && usage.used >= usage.capacity && self.gauge.as_ref().is_some_and(|gauge| !gauge.has(left))
@@ -193,7 +202,8 @@ impl Pool {
         grant
     }
 
-    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless it is held back.
+    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless it is held
+    /// back.
     fn next_to_serve(&self, state: &State) -> Option<FlowId> {
         let (flow, next) =
             state.first_waiters().find(|(_, next)| !self.is_held_back(&state.usage, &next.client))?;

@@ -42,7 +42,8 @@ impl Refusals {
         all.truncate(CONNECTIONS);
     }
 
-    /// Marks the end of an interval, and forgets the connections that had no refusal in the last `kept` intervals.
+    /// Marks the end of an interval, and forgets the connections that had no refusal in the last `kept`
+    /// intervals.
     pub fn tick(&self, kept: u32) {
         self.0.lock().retain_mut(|one| {
             one.age += 1;

@@ -1,4 +1,5 @@
-//! Counts the receive buffer of a long-lived stream, such as a watch stream or a WebSocket, against the memory budget.
+//! Counts the receive buffer of a long-lived stream, such as a watch stream or a WebSocket, against the
+//! memory budget.
 
 use crate::budget::{Budget, Class, Client, Overloaded, Permit};
 use crate::connection::Connection;
@@ -12,8 +13,9 @@ const COPIES: usize = 2;
 /// The memory of an open watch stream: its task, its headers and its queues.
 const STREAM_BYTES: usize = 8 << 10;
 
-/// Reserves the memory for the longest message of a stream. A buffer does not shrink while its stream is open, which may be
-/// for days, so it counts as [`Resource::Watchers`](crate::Resource::Watchers) and never waits.
+/// Reserves the memory for the longest message of a stream. A buffer does not shrink while its stream is
+/// open, which may be for days, so it counts as [`Resource::Watchers`](crate::Resource::Watchers) and never
+/// waits.
 pub struct StreamBuffer {
     budget: Budget,
     client: Client,
@@ -38,13 +40,15 @@ impl StreamBuffer {
         }
     }
 
-    /// Counts the stream in the priority class, so that the watchers of its connection cannot use up its allowance. Call this before the other methods.
+    /// Counts the stream in the priority class, so that the watchers of its connection cannot use up its
+    /// allowance. Call this before the other methods.
     pub fn with_priority(mut self) -> StreamBuffer {
         self.client.class = Class::Priority;
         self
     }
 
-    /// Also reserves the fixed overhead of a watch stream. Use it for kinds of streams of which one connection may open many.
+    /// Also reserves the fixed overhead of a watch stream. Use it for kinds of streams of which one
+    /// connection may open many.
     ///
     /// # Errors
     /// The budget has no room. The stream must end.

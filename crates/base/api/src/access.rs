@@ -1,11 +1,14 @@
 //! The table of all HTTP routes of a member, and who may call each.
 //!
-//! A route that Cairn has added never gives a caller anything that the client port would refuse that caller. etcd's own peer routes keep etcd's rules, so that members can always reach each other.
+//! A route that Cairn has added never gives a caller anything that the client port would refuse that caller.
+//! etcd's own peer routes keep etcd's rules, so that members can always reach each other.
 //!
-//! A *peer* is a caller that has signed its request with the *cluster secret*, which members and replicas share, or that has a peer's certificate. The client port *demands a credential* if authentication is on, or if it requires client certificates.
+//! A *peer* is a caller that has signed its request with the *cluster secret*, which members and replicas
+//! share, or that has a peer's certificate. The client port *demands a credential* if authentication is on,
+//! or if it requires client certificates.
 //!
-//! The routers match on [`Route`], so a path without a row is not served. [`decide`] is the only place that weighs credentials.
-//! The RPCs of the client port have their own table, [`crate::Method`].
+//! The routers match on [`Route`], so a path without a row is not served. [`decide`] is the only place that
+//! weighs credentials. The RPCs of the client port have their own table, [`crate::Method`].
 
 /// A kind of port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +28,11 @@ pub enum Rule {
     Open,
     /// The route carries RPCs, and [`crate::Method::requirement`] decides about each.
     Rpc,
-    /// Any caller, but the names of tenants are included only for a caller that could list them at the client port.
+    /// Any caller, but the names of tenants are included only for a caller that could list them at the client
+    /// port.
     Metrics,
-    /// Any caller, until the members require signatures. This rule is for etcd's routes, and for routes that expose no more than etcd's do: IDs, checksums, timings, and the effects of Raft messages.
+    /// Any caller, until the members require signatures. This rule is for etcd's routes, and for routes that
+    /// expose no more than etcd's do: IDs, checksums, timings, and the effects of Raft messages.
     Members,
     /// Like `Members`, but only peers while the client port demands a credential.
     Guarded,
@@ -57,7 +62,8 @@ macro_rules! routes {
     };
 }
 
-// Each row has the name, the port, the rule and the paths. A path that ends with a slash covers all paths below it. The first matching row applies.
+// Each row has the name, the port, the rule and the paths. A path that ends with a slash covers all paths
+// below it. The first matching row applies.
 routes! {
     Gateway           Client   Rpc      "/v3/" | "/v3beta/";
     ConsoleApi        Client   Rpc      "/console/api/";
@@ -132,7 +138,8 @@ impl Route {
         self.paths()[0]
     }
 
-    /// Whether a request must be signed once the members require signatures. The peer port checks that before it reads a body.
+    /// Whether a request must be signed once the members require signatures. The peer port checks that before
+    /// it reads a body.
     pub fn needs_signature(self) -> bool {
         self.is_at(Port::Peer) && self.rule() != Rule::Open
     }
@@ -201,7 +208,8 @@ const CLIENTS_CERTIFICATE: &str = "one CA signs for clients and peers, and this 
     members and this machine the same ETCD_CLUSTER_SECRET";
 const NO_TENANT_NAMES: &str = "the names of tenants need --metrics-tenant-names";
 
-/// Decides whether a request is served. The caller must already have checked the signature, if [`Route::needs_signature`] requires one.
+/// Decides whether a request is served. The caller must already have checked the signature, if
+/// [`Route::needs_signature`] requires one.
 pub fn decide(route: Route, caller: Caller, policy: Policy) -> AccessDecision {
     let is_closed = policy.has_users || policy.has_client_certificates;
     let no_peer = (!caller.is_peer()).then_some(match caller.certificate {

@@ -1,6 +1,8 @@
-//! Adds up the measurements of a process ([`Activity`]), in bounded memory. [`crate::slowness`] draws conclusions from them.
+//! Adds up the measurements of a process ([`Activity`]), in bounded memory. [`crate::slowness`] draws
+//! conclusions from them.
 //!
-//! Notable requests are summed in *groups*. Each group has a [`Reason`] for being recorded, such as a failure or a large list. The *heaviest* group has the highest [`RequestGroup::weight`].
+//! Notable requests are summed in *groups*. Each group has a [`Reason`] for being recorded, such as a failure
+//! or a large list. The *heaviest* group has the highest [`RequestGroup::weight`].
 
 use std::fmt;
 use std::time::Duration;
@@ -8,10 +10,12 @@ use std::time::Duration;
 use crate::cairnpb::request_group::Reason;
 use crate::cairnpb::{Activity, LinkActivity, RequestGroup, Requester, Stages, TimedRequest};
 
-/// A request that lasts at least this long is slow. A healthy cluster in one data center needs a few milliseconds.
+/// A request that lasts at least this long is slow. A healthy cluster in one data center needs a few
+/// milliseconds.
 pub const SLOW_REQUEST: Duration = Duration::from_millis(25);
 
-/// Measurements are analyzed in windows of this length, so that a long quiet period does not hide a short incident.
+/// Measurements are analyzed in windows of this length, so that a long quiet period does not hide a short
+/// incident.
 pub const WINDOW: Duration = Duration::from_secs(30);
 
 /// For how long a process remembers its activity.
@@ -47,7 +51,8 @@ impl Activity {
         }
     }
 
-    /// Merges equal groups, and keeps the heaviest ones of each reason. Afterwards the heaviest group of a reason is its first.
+    /// Merges equal groups, and keeps the heaviest ones of each reason. Afterwards the heaviest group of a
+    /// reason is its first.
     fn add_groups(&mut self, groups: Vec<RequestGroup>) {
         for group in groups {
             match self.groups.iter_mut().find(|own| own.is_same_group(&group)) {
@@ -83,7 +88,8 @@ pub enum Grouping {
     Error,
     /// The key.
     Key,
-    /// The host, the user and the user agent. A client that connects anew for each request stays in one group.
+    /// The host, the user and the user agent. A client that connects anew for each request stays in one
+    /// group.
     Client,
     /// The address with its port.
     Connection,
@@ -124,14 +130,16 @@ impl RequestGroup {
         }
     }
 
-    /// Adds a group with the same identity. Fields in which the two may differ, such as the example key, come from the heavier one.
+    /// Adds a group with the same identity. Fields in which the two may differ, such as the example key, come
+    /// from the heavier one.
     pub fn add(&mut self, mut other: RequestGroup) {
         if other.weight() > self.weight() {
             std::mem::swap(self, &mut other);
         }
         self.requests += other.requests;
         self.bytes += other.bytes;
-        // For `Unread`, `seconds` is how long the client has not read so far, so adding two values would be wrong.
+        // For `Unread`, `seconds` is how long the client has not read so far, so adding two values would be
+        // wrong.
         if self.reason() != Reason::Unread {
             self.seconds += other.seconds;
         }

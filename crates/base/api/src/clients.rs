@@ -1,4 +1,5 @@
-//! Sorts and truncates the list of client connections in a [`ClientsResponse`], which `cairn clients` prints. The same rules apply to one process and to the whole cluster.
+//! Sorts and truncates the list of client connections in a [`ClientsResponse`], which `cairn clients` prints.
+//! The same rules apply to one process and to the whole cluster.
 
 use std::cmp::Reverse;
 
@@ -7,7 +8,8 @@ use crate::cairnpb::{ClientConnection, ClientsRequest, ClientsResponse};
 /// The most connections in a response, and the most watches.
 pub const MAX_ROWS: usize = 10_000;
 
-/// A watch that lags by fewer seconds is sorted as if it were current, since a busy watch often has an event in flight.
+/// A watch that lags by fewer seconds is sorted as if it were current, since a busy watch often has an event
+/// in flight.
 const NOTABLE_LAG_SECONDS: f64 = 2.0;
 
 impl ClientsRequest {
@@ -38,11 +40,13 @@ impl ClientsResponse {
         self.keep_first(limit);
     }
 
-    /// Sorts the connections, and keeps the first `limit`. Clients that do not read come first, then those with lagging watches, then those with the most watches and requests.
+    /// Sorts the connections, and keeps the first `limit`. Clients that do not read come first, then those
+    /// with lagging watches, then those with the most watches and requests.
     pub fn keep_first(&mut self, limit: usize) {
         self.connections.sort_by_key(|connection| {
             let (revisions, seconds) = connection.lag();
-            // The lag in seconds is reported as 0 if the revision is older than the process, so a large lag in revisions counts too.
+            // The lag in seconds is reported as 0 if the revision is older than the process, so a large lag
+            // in revisions counts too.
             let is_notable = seconds >= NOTABLE_LAG_SECONDS || revisions >= 1_000;
             let lag = if is_notable { revisions } else { 0 };
             Reverse((connection.unread > 0.0, lag, connection.watch_count, connection.requests))

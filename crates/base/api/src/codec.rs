@@ -6,7 +6,9 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// The size of a call's buffers, one for each direction. tonic allocates them when the call begins, and an open stream keeps them. With tonic's default of 8 KiB they would be most of the memory of an open call. They grow to fit a message.
+/// The size of a call's buffers, one for each direction. tonic allocates them when the call begins, and an
+/// open stream keeps them. With tonic's default of 8 KiB they would be most of the memory of an open call.
+/// They grow to fit a message.
 pub fn buffers() -> BufferSettings {
     BufferSettings::new(512, 32 * 1024)
 }

@@ -1,6 +1,8 @@
 //! Metadata of `Maintenance/Status`, with which a command checks an endpoint in one call.
 //!
-//! If a request has [`HEADER`], the member first runs a ReadIndex round. Its response has that header only if a quorum has confirmed that the member is up to date, and the member has found no damage in its data. etcd ignores the header.
+//! If a request has [`HEADER`], the member first runs a ReadIndex round. Its response has that header only if
+//! a quorum has confirmed that the member is up to date, and the member has found no damage in its data. etcd
+//! ignores the header.
 
 use std::fmt;
 
@@ -10,7 +12,8 @@ pub const HEADER: &str = "cairn-confirmation";
 /// The value of [`HEADER`] in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmation {
-    /// A random ID that the leader's process has drawn, or 0 if it is unknown. It distinguishes two clusters that have the same cluster ID.
+    /// A random ID that the leader's process has drawn, or 0 if it is unknown. It distinguishes two clusters
+    /// that have the same cluster ID.
     pub leader_process: u64,
     /// Whether the caller may use the RPCs that need the role root.
     pub is_root: bool,

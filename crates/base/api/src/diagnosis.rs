@@ -1,8 +1,12 @@
 //! Turns the reports of all members into the list that `cairn status` and the console display.
 //!
-//! [`all`] returns every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their reports shows. [`causes`] groups them for display. Both use a problem's name and *subject*, which is the member, replica, tenant or job that it is about. Only the module `etcd` parses message texts, because etcd reports no named problems.
+//! [`all`] returns every [problem](crate::problems): those that members and replicas report, and those that
+//! only a comparison of their reports shows. [`causes`] groups them for display. Both use a problem's name
+//! and *subject*, which is the member, replica, tenant or job that it is about. Only the module `etcd` parses
+//! message texts, because etcd reports no named problems.
 //!
-//! A problem about another process is listed under that process, and not under those that report it: see [`subjects`].
+//! A problem about another process is listed under that process, and not under those that report it: see
+//! [`subjects`].
 
 mod causes;
 mod etcd;
@@ -50,7 +54,8 @@ fn overviews<'a>(reports: &[Report<'a>]) -> impl Iterator<Item = &'a OverviewRes
     reports.iter().filter_map(|report| report.overview.ok())
 }
 
-/// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older term.
+/// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older
+/// term.
 pub fn leader<'a>(reports: &[Report<'a>]) -> Option<(&'a str, &'a OverviewResponse)> {
     let named = reports.iter().filter_map(|report| Some((report.name, report.overview.ok()?)));
     let leading = named.filter(|(_, one)| one.header.is_some_and(|header| header.member_id == one.leader));
@@ -69,7 +74,8 @@ pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     found
 }
 
-/// The problems to list under the member or replica `name`. A problem is listed under its subjects. If none of them has returned an overview, it is listed under its reporter.
+/// The problems to list under the member or replica `name`. A problem is listed under its subjects. If none
+/// of them has returned an overview, it is listed under its reporter.
 pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
     let has_overview = |name: &&str| reports.iter().any(|one| one.name == *name && one.overview.is_ok());
     let mut found: Vec<Problem> = Vec::new();
@@ -90,7 +96,8 @@ fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let mut found = if own.lists_problems { own.problems.clone() } else { etcd::problems(own) };
     let leader = leader(reports);
     for one in &mut found {
-        // A member cannot distinguish a peer that is down from a link that is cut. If the peer is up, blame the link.
+        // A member cannot distinguish a peer that is down from a link that is cut. If the peer is up, blame
+        // the link.
         if one.is(Kind::MemberDisconnected)
             && let Some(peer) = reports.iter().find(|peer| peer.name == one.subject && peer.is_up(reports))
         {
@@ -154,7 +161,8 @@ pub fn most_revoked(reports: &[Report]) -> u64 {
     of_members.chain(of_replicas).max().unwrap_or(0)
 }
 
-/// Returns a problem if a certificate revocation list has only `count` entries, while the longest list has `most`.
+/// Returns a problem if a certificate revocation list has only `count` entries, while the longest list has
+/// `most`.
 pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     let count = count.filter(|count| *count < most)?;
     Some(Kind::RevocationsDiffer.advise(format!(
@@ -162,7 +170,8 @@ pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     )))
 }
 
-/// Describes how the member `own` fails to enforce the tenants of the other members, if it does. This happens after a member was rolled back to etcd while tenants were in use.
+/// Describes how the member `own` fails to enforce the tenants of the other members, if it does. This happens
+/// after a member was rolled back to etcd while tenants were in use.
 fn tenant_disagreement<'a>(
     own: &OverviewResponse,
     mut all: impl Iterator<Item = &'a OverviewResponse>,

@@ -1,16 +1,19 @@
 //! The errors of etcd's API, each with its code and text.
 //!
-//! Client libraries and scripts compare both, the text byte for byte, so this table is part of the protocol. The enum, the
-//! codes, the texts and the list of all variants are generated from it. `tests/errors.rs` compares them with etcd 3.7.5's list.
+//! Client libraries and scripts compare both, the text byte for byte, so this table is part of the protocol.
+//! The enum, the codes, the texts and the list of all variants are generated from it. `tests/errors.rs`
+//! compares them with etcd 3.7.5's list.
 
 use std::fmt;
 
-/// The error for a replica's promotion that does not state whether it replaces the source cluster or copies it. `cairn replica promote` recognizes this text, and prompts the operator on a terminal.
+/// The error for a replica's promotion that does not state whether it replaces the source cluster or copies
+/// it. `cairn replica promote` recognizes this text, and prompts the operator on a terminal.
 pub const INTENT_NEEDED: &str = "nothing was changed: the source cluster does not respond with a quorum. Add \
     --failover to replace that cluster, which then stops serving as soon as it reaches the new one. For a \
     drill, add --copy";
 
-/// Part of the refusal of a failover whose backups cannot be read. `cairn replica promote` recognizes it, and retries.
+/// Part of the refusal of a failover whose backups cannot be read. `cairn replica promote` recognizes it, and
+/// retries.
 pub const BACKUPS_UNREADABLE: &str = "the backups may have newer writes, but --backup-url cannot be read";
 
 /// A gRPC status code, with its number in the trailer `grpc-status`.
@@ -216,10 +219,12 @@ errors! {
     DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
 }
 
-/// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The request had no effect.
+/// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The
+/// request had no effect.
 pub const NOT_PROCESSED: &str = "there is no connection available";
 
-/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and gives the reason.
+/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and gives the
+/// reason.
 pub const REASON_HEADER: &str = "cairn-reason";
 
 impl fmt::Display for Error {

@@ -9,9 +9,9 @@
 //! | greater than `key`     | `key` up to, not including   | [`KeyRange::Range`]   |
 //! | anything else          | nothing at all               | [`KeyRange::Empty`]   |
 //!
-//! The third and fourth rows are different variants, so that no code can walk an inverted range. All keys are `From` the
-//! smallest key, the single byte 0, since the empty key does not exist. The caller handles an empty `key`: it is an error for
-//! reads and writes, and the smallest key for a watch.
+//! The third and fourth rows are different variants, so that no code can walk an inverted range. All keys are
+//! `From` the smallest key, the single byte 0, since the empty key does not exist. The caller handles an
+//! empty `key`: it is an error for reads and writes, and the smallest key for a watch.
 
 use std::ops::{Bound, RangeBounds};
 
@@ -136,8 +136,9 @@ impl RangeBounds<[u8]> for KeyRange {
 
 /// The `range_end` for all keys with a prefix, with the prefix as `key`.
 ///
-/// It is the prefix up to its last byte that is not 255, with that byte raised by one. If there is no such byte, no key sorts
-/// after those with the prefix, and the result is the single byte 0, which means no upper bound.
+/// It is the prefix up to its last byte that is not 255, with that byte raised by one. If there is no such
+/// byte, no key sorts after those with the prefix, and the result is the single byte 0, which means no upper
+/// bound.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|&byte| byte != 0xff) {
         Some(last) => {

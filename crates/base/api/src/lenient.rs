@@ -1,8 +1,8 @@
 //! Rewrites an entry that etcd's decoder accepts and prost's does not.
 //!
-//! etcd up to 3.6 does not check that strings are UTF-8, and copies the unknown fields of a client's request into the log with hardly a
-//! check. Any client can get such bytes committed, and etcd's members apply them. The rewritten entry has
-//! [escaped](crate::raw_text) strings and no unknown fields.
+//! etcd up to 3.6 does not check that strings are UTF-8, and copies the unknown fields of a client's request
+//! into the log with hardly a check. Any client can get such bytes committed, and etcd's members apply them.
+//! The rewritten entry has [escaped](crate::raw_text) strings and no unknown fields.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 
@@ -34,7 +34,8 @@ pub(crate) fn rewrite(data: &[u8], root: Root) -> Option<Vec<u8>> {
     message(data, root as usize, 2 * TXN_DEPTH_IN_LOG + 2)
 }
 
-/// Rewrites one message. `kind` is its index in [`MESSAGES`], and `depth` is how many more levels may be nested in it.
+/// Rewrites one message. `kind` is its index in [`MESSAGES`], and `depth` is how many more levels may be
+/// nested in it.
 fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     let mut rewritten = Vec::new();
     while !data.is_empty() {
@@ -65,7 +66,8 @@ fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     Some(rewritten)
 }
 
-/// Skips the value of an unknown field with the wire type `wire`. As in etcd, groups (types 3 and 4) may nest to any depth, and an end tag closes the innermost group whatever its field number.
+/// Skips the value of an unknown field with the wire type `wire`. As in etcd, groups (types 3 and 4) may nest
+/// to any depth, and an end tag closes the innermost group whatever its field number.
 fn skip(data: &mut &[u8], mut wire: u64) -> Option<()> {
     let mut groups = 0_usize;
     loop {

@@ -1,8 +1,14 @@
 //! etcd's messages and services, its errors, and its key ranges.
 //!
-//! etcd 3.7.5 defines everything that clients and members exchange: packages, messages, field numbers, the paths of the methods, and the code and text of every error. This crate has these definitions, and the pure functions on them that the server and the commands must compute alike, such as [`diagnosis`] (`cairn status`) and [`slowness`] (`cairn slow`).
+//! etcd 3.7.5 defines everything that clients and members exchange: packages, messages, field numbers, the
+//! paths of the methods, and the code and text of every error. This crate has these definitions, and the pure
+//! functions on them that the server and the commands must compute alike, such as [`diagnosis`]
+//! (`cairn status`) and [`slowness`] (`cairn slow`).
 //!
-//! Cairn adds a few terms. A *replica* is a server that copies a cluster and serves clients, but is not a member. A *process* is a member or a replica. An *overview* is the report of a process about itself, and a *problem* is a named fault in that report. A *tenant* is a key prefix with its own quota. The *console* is the built-in web interface.
+//! Cairn adds a few terms. A *replica* is a server that copies a cluster and serves clients, but is not a
+//! member. A *process* is a member or a replica. An *overview* is the report of a process about itself, and a
+//! *problem* is a named fault in that report. A *tenant* is a key prefix with its own quota. The *console* is
+//! the built-in web interface.
 //!
 //! | definition                            | place                             | test                       |
 //! | ------------------------------------- | --------------------------------- | -------------------------- |
@@ -13,19 +19,21 @@
 //! | the meaning of `key` and `range_end`  | [`key_range`]                     | a simple model, beside it  |
 //! | limits of several crates              | the constants in [`limits`]       | tests at each value        |
 //!
-//! The tests compare with lists from etcd (`tests/data`), so a wrong field number fails here and not in a client. Services that
-//! only Cairn has are in a package of their own, `cairnpb`, and leave etcd's messages as they are.
+//! The tests compare with lists from etcd (`tests/data`), so a wrong field number fails here and not in a
+//! client. Services that only Cairn has are in a package of their own, `cairnpb`, and leave etcd's messages
+//! as they are.
 //!
 //! # Generated code
 //!
-//! `tests/generated.rs` compiles `proto/` to `src/generated` with protox and prost. After a change of `proto/`, run
-//! `UPDATE_GOLDEN=1 cargo test -p api generated`. Each protobuf package is a module. Its tonic
-//! clients are for tests and benchmarks; the product routes and sends RPCs by [`Method`]. Two properties of the types matter:
+//! `tests/generated.rs` compiles `proto/` to `src/generated` with protox and prost. After a change of
+//! `proto/`, run `UPDATE_GOLDEN=1 cargo test -p api generated`. Each protobuf package is a module. Its tonic
+//! clients are for tests and benchmarks; the product routes and sends RPCs by [`Method`]. Two properties of
+//! the types matter:
 //!
-//! - Fields of type `bytes` are [`bytes::Bytes`]. In a decoded request they are slices of the connection's read buffer, and
-//!   keep that whole buffer in memory. Copy them before storing them.
-//! - `raftpb`, `walpb` and `snappb` are proto2, as in etcd, so their fields are `Option`s. etcd writes such fields even when
-//!   they are zero, and the log must have the same bytes.
+//! - Fields of type `bytes` are [`bytes::Bytes`]. In a decoded request they are slices of the connection's
+//!   read buffer, and keep that whole buffer in memory. Copy them before storing them.
+//! - `raftpb`, `walpb` and `snappb` are proto2, as in etcd, so their fields are `Option`s. etcd writes such
+//!   fields even when they are zero, and the log must have the same bytes.
 //!
 //! # What is left out
 //!
@@ -55,7 +63,8 @@ pub mod tenants;
 mod txn_request;
 pub mod undo;
 
-/// The metadata with which a client asks for a snapshot even if the member's data differs from the majority's.
+/// The metadata with which a client asks for a snapshot even if the member's data differs from the
+/// majority's.
 pub const DIFFERING_DATA_HEADER: &str = "cairn-accept-differing-data";
 
 pub use human_size::{binary_size, human_size};

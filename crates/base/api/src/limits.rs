@@ -1,7 +1,7 @@
 //! Limits that several crates must agree on.
 //!
-//! An accepted request must be readable everywhere: in the log, by other members, in the store, in snapshots and in the
-//! response. So the limits for clients are the strictest, and all later steps accept more.
+//! An accepted request must be readable everywhere: in the log, by other members, in the store, in snapshots
+//! and in the response. So the limits for clients are the strictest, and all later steps accept more.
 //!
 //! | limit                              | for clients             | for later steps                            |
 //! | ---------------------------------- | ----------------------- | ------------------------------------------ |
@@ -15,11 +15,14 @@
 //!
 //! `apply::admit` checks proposals of other members before they enter the log.
 //!
-//! Keys and values have no limit of their own: stores and snapshots keep both as values, under their revision.
+//! Keys and values have no limit of their own: stores and snapshots keep both as values, under their
+//! revision.
 //!
 //! # Bounds on untrusted input
 //!
-//! Outside input is bounded before it is trusted. On the client port and the peer port, a request is either served or canceled, memory stays within these bounds, and all other clients are served meanwhile (`tests/processes/robustness`).
+//! Outside input is bounded before it is trusted. On the client port and the peer port, a request is either
+//! served or canceled, memory stays within these bounds, and all other clients are served meanwhile
+//! (`tests/processes/robustness`).
 //!
 //! | what | bound | kept by |
 //! |---|---|---|
@@ -35,24 +38,26 @@
 //! | a message that a peer posts; all that peers are posting | 64 MiB; 128 MiB | `peer/serve.rs`, `peer/budget.rs` |
 //! | peers outside of the cluster that are remembered | 128 | `peer/hub.rs` |
 //!
-//! Messages of peers are checked before they change anything (`raft/refusal.rs`), and refused ones are dropped and counted.
+//! Messages of peers are checked before they change anything (`raft/refusal.rs`), and refused ones are
+//! dropped and counted.
 
-/// The most nested transactions, including the outermost. etcd limits operations, and its default of 128 allows 129 levels. This
-/// is twice as many, and fits the stack of any thread.
+/// The most nested transactions, including the outermost. etcd limits operations, and its default of 128
+/// allows 129 levels. This is twice as many, and fits the stack of any thread.
 pub const TXN_DEPTH: usize = 256;
 
-/// The most nested transactions in an entry of the log. etcd 3.7 accepts them with a high `--max-txn-ops`: it decodes 10,000
-/// nested messages, which is half as many transactions.
+/// The most nested transactions in an entry of the log. etcd 3.7 accepts them with a high `--max-txn-ops`: it
+/// decodes 10,000 nested messages, which is half as many transactions.
 pub const TXN_DEPTH_IN_LOG: usize = 5_000;
 
-/// The stack that a thread needs to decode, apply and drop a transaction of [`TXN_DEPTH_IN_LOG`]. The system allocates it as
-/// it is used.
+/// The stack that a thread needs to decode, apply and drop a transaction of [`TXN_DEPTH_IN_LOG`]. The system
+/// allocates it as it is used.
 pub const TXN_STACK_BYTES: usize = 64 << 20;
 
 /// The longest name of a user or a role. They are keys in snapshots, which have this limit.
 pub const NAME_BYTES: usize = 32_768;
 
-/// The largest response to a transaction, in bytes. A short transaction can list the whole store many times, and every member selects those records, also when it replays the log.
+/// The largest response to a transaction, in bytes. A short transaction can list the whole store many times,
+/// and every member selects those records, also when it replays the log.
 pub const TXN_RESPONSE_BYTES: usize = 512 << 20;
 
 /// How long before its expiry a certificate is reported, in seconds.

@@ -1,4 +1,5 @@
-//! Formats requests for the server log as etcd does, with sizes in place of values, and without passwords and tokens.
+//! Formats requests for the server log as etcd does, with sizes in place of values, and without passwords and
+//! tokens.
 
 use std::fmt::Write as _;
 
@@ -140,7 +141,8 @@ fn compare(compare: &Compare) -> String {
     fields.bytes("range_end", &compare.range_end).0
 }
 
-/// Formats a request in the Raft log. For commands that do not concern keys or leases, only the command's name and the user or role appear.
+/// Formats a request in the Raft log. For commands that do not concern keys or leases, only the command's
+/// name and the user or role appear.
 pub fn raft(request: &InternalRaftRequest) -> String {
     let header = request.header.as_ref();
     let header = Fields::default()

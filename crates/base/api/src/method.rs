@@ -1,8 +1,8 @@
 //! The table of all RPCs.
 //!
-//! `tests/generated.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and implements
-//! [`UnaryRequest`] for the request types. The rest is one row in `Method::row`. That match has no wildcard, so an RPC without a
-//! row does not compile.
+//! `tests/generated.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and
+//! implements [`UnaryRequest`] for the request types. The rest is one row in `Method::row`. That match has no
+//! wildcard, so an RPC without a row does not compile.
 
 use prost::Message;
 
@@ -41,7 +41,8 @@ pub enum Requirement {
 /// How the memory of an RPC's response is bounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseSize {
-    /// The response does not grow with the stored data. It counts against the memory budget only while its client does not read it.
+    /// The response does not grow with the stored data. It counts against the memory budget only while its
+    /// client does not read it.
     Short,
     /// One page of about a mebibyte, which is reserved before the RPC starts.
     Page,
@@ -228,7 +229,8 @@ impl Method {
         self.row().3
     }
 
-    /// Whether the access log and `cairn top` count the RPC as a write. For an RPC that names keys, the request decides instead.
+    /// Whether the access log and `cairn top` count the RPC as a write. For an RPC that names keys, the
+    /// request decides instead.
     pub const fn writes(self) -> bool {
         self.has(WRITES)
     }
@@ -253,7 +255,8 @@ impl Method {
         self.has(LEARNER)
     }
 
-    /// Whether the RPC starts without waiting for the latest changes to users and roles, so that it responds at once even without a leader.
+    /// Whether the RPC starts without waiting for the latest changes to users and roles, so that it responds
+    /// at once even without a leader.
     pub const fn skips_auth_wait(self) -> bool {
         self.has(NO_WAIT)
     }

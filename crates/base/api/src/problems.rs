@@ -1,6 +1,10 @@
-//! The catalog of all problems that a cluster can have, each with its severity, a command, and the operator's next step.
+//! The catalog of all problems that a cluster can have, each with its severity, a command, and the operator's
+//! next step.
 //!
-//! A member detects its own problems (`grpc/src/inspect/problems.rs`), and reports them in its overview and as the metric `cairn_problem`. Commands, the console and the alerts only repeat them, except for those that [no single member can detect](Kind::OUTSIDE). Each problem needs a rule in `docs/reference/alerts.yml` and an entry in `docs/monitoring.md`, which a test checks.
+//! A member detects its own problems (`grpc/src/inspect/problems.rs`), and reports them in its overview and
+//! as the metric `cairn_problem`. Commands, the console and the alerts only repeat them, except for those
+//! that [no single member can detect](Kind::OUTSIDE). Each problem needs a rule in
+//! `docs/reference/alerts.yml` and an entry in `docs/monitoring.md`, which a test checks.
 
 use crate::binary_size;
 use crate::cairnpb::{CertificateExpiry, Certificates, Problem};
@@ -46,7 +50,9 @@ macro_rules! problems {
     };
 }
 
-// Each row has the name, the severity, a shell command and the next step. The command performs the next step, or else prints the information that the step needs. It has no placeholder. A command that begins with `cairn` must accept connection flags, because `cairn status` and the console append those of their cluster.
+// Each row has the name, the severity, a shell command and the next step. The command performs the next step,
+// or else prints the information that the step needs. It has no placeholder. A command that begins with
+// `cairn` must accept connection flags, because `cairn status` and the console append those of their cluster.
 problems! {
     ClusterDown: Critical, "journalctl -u cairn -u etcd -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
@@ -121,7 +127,8 @@ problems! {
 }
 
 impl Kind {
-    /// The problems that the metric `cairn_problem` lacks, since their alert rules compare several processes or read other metrics.
+    /// The problems that the metric `cairn_problem` lacks, since their alert rules compare several processes
+    /// or read other metrics.
     pub const OUTSIDE: &[Kind] = &[
         Kind::ClusterDown,
         Kind::MemberDown,
@@ -194,7 +201,8 @@ impl Problem {
         Problem { text: format!("{fact} {next_step}"), next_step, ..self }
     }
 
-    /// For a next step that changes a flag: appends that flags belong in `cluster.env`. If the operator edited the machine's settings instead, the next `cairn apply` would stop.
+    /// For a next step that changes a flag: appends that flags belong in `cluster.env`. If the operator
+    /// edited the machine's settings instead, the next `cairn apply` would stop.
     #[must_use]
     pub fn by_setting(self) -> Problem {
         let place = "If you set up the cluster with `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
@@ -205,7 +213,8 @@ impl Problem {
         }
     }
 
-    /// Whether the problem is of this kind. Names are compared, since a later release may report kinds that this one lacks.
+    /// Whether the problem is of this kind. Names are compared, since a later release may report kinds that
+    /// this one lacks.
     pub fn is(&self, kind: Kind) -> bool {
         self.name == kind.name()
     }
@@ -217,7 +226,8 @@ impl Problem {
     }
 }
 
-/// Removes the advice to replace a member from these problems. Call it while member lists differ: the member that differs from the rest may then be the correct one.
+/// Removes the advice to replace a member from these problems. Call it while member lists differ: the member
+/// that differs from the rest may then be the correct one.
 pub fn advise_no_replacement(problems: &mut [Problem]) {
     let lists_differ = Kind::MemberListsDiffer;
     for problem in problems {
@@ -234,7 +244,8 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
     }
 }
 
-/// Returns a problem if `used` bytes nearly fill the database's quota. A `quota` of 0 means that there is none.
+/// Returns a problem if `used` bytes nearly fill the database's quota. A `quota` of 0 means that there is
+/// none.
 pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     (used.saturating_mul(100).checked_div(quota)? >= WARN_PERCENT.unsigned_abs()).then(|| {
         let used = binary_size(used);
@@ -245,7 +256,8 @@ pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     })
 }
 
-/// Describes a certificate's expiry, as in `expires within 3 days`. `None` if the expiry is too far away to report. Both times are in seconds since 1970.
+/// Describes a certificate's expiry, as in `expires within 3 days`. `None` if the expiry is too far away to
+/// report. Both times are in seconds since 1970.
 pub fn expiry_in_words(expiry: i64, now: i64) -> Option<String> {
     match expiry.saturating_sub(now) {
         CERTIFICATE_NOTICE.. => None,

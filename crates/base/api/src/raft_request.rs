@@ -1,7 +1,8 @@
 //! Encodes and decodes requests in raft's log.
 //!
-//! An entry's payload is an `InternalRaftRequest`: a header with the request's id, and one field with the command. The message
-//! has a field for every command and occupies two kilobytes, so requests are encoded without building it.
+//! An entry's payload is an `InternalRaftRequest`: a header with the request's id, and one field with the
+//! command. The message has a field for every command and occupies two kilobytes, so requests are encoded
+//! without building it.
 
 use std::sync::Arc;
 
@@ -47,7 +48,8 @@ macro_rules! commands {
             // Cairn decodes these two kinds in the log, but never proposes them.
             Range,
             DowngradeVersionTest,
-            /// All other entries: the empty entry of a new leader, configuration changes, and the entries of etcd before 3.5.
+            /// All other entries: the empty entry of a new leader, configuration changes, and the entries of
+            /// etcd before 3.5.
             Unknown,
         }
 
@@ -117,7 +119,9 @@ impl Command for ChangeFence {
 }
 
 impl StateChange {
-    /// The command that sets the cluster's incarnation to `incarnation`, provided that it is still `replaces`. An incarnation is a number that distinguishes a cluster from its copies and successors with the same cluster ID.
+    /// The command that sets the cluster's incarnation to `incarnation`, provided that it is still
+    /// `replaces`. An incarnation is a number that distinguishes a cluster from its copies and successors
+    /// with the same cluster ID.
     pub fn new_incarnation(incarnation: u64, replaces: u64) -> StateChange {
         StateChange { incarnation, replaces, ..StateChange::default() }
     }
@@ -150,13 +154,14 @@ pub fn encode_as<C: Command>(header: &RequestHeader, command: &C) -> Arc<[u8]> {
     data
 }
 
-/// Allocates the zeroed buffer of a log entry. Converting a `Vec` instead would allocate again, and copy the request.
+/// Allocates the zeroed buffer of a log entry. Converting a `Vec` instead would allocate again, and copy the
+/// request.
 fn zeros(length: usize) -> Arc<[u8]> {
     std::iter::repeat_n(0, length).collect()
 }
 
-/// Decodes a request in the log. Its transactions may be nested deeper than those of clients, since etcd's members have other
-/// limits. They need a stack of [`crate::limits::TXN_STACK_BYTES`].
+/// Decodes a request in the log. Its transactions may be nested deeper than those of clients, since etcd's
+/// members have other limits. They need a stack of [`crate::limits::TXN_STACK_BYTES`].
 ///
 /// # Errors
 /// The bytes are not an `InternalRaftRequest`, even for the more lenient decoder of etcd 3.5.
@@ -185,14 +190,19 @@ fn decode_strictly(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeErro
     Ok(request)
 }
 
-/// Whether an encoded request is a write whose cost does not depend on the stored data. Two shapes qualify. One is a put with only a key, a value and a lease. The other is Kubernetes' update: a transaction that compares the `mod_revision` of one key, and then runs such a put, or else at most a get of one key. Returns false if the fields are not in the order of their numbers.
+/// Whether an encoded request is a write whose cost does not depend on the stored data. Two shapes qualify.
+/// One is a put with only a key, a value and a lease. The other is Kubernetes' update: a transaction that
+/// compares the `mod_revision` of one key, and then runs such a put, or else at most a get of one key.
+/// Returns false if the fields are not in the order of their numbers.
 pub fn is_simple_write(data: &[u8]) -> bool {
-    // The patterns are protobuf field numbers: 1 to 3 of a put are its key, value and lease, and 1 of a get is its key.
+    // The patterns are protobuf field numbers: 1 to 3 of a put are its key, value and lease, and 1 of a get
+    // is its key.
     let is_put = |put| fields(put).all(|field| matches!(field, Some((1..=3, _))));
     let is_get = |get| fields(get).all(|field| matches!(field, Some((1, _))));
     match fields(data).next().flatten() {
         Some((PutRequest::FIELD, put)) => is_put(put),
-        // At most one comparison, and one operation in each branch: the n-th field must have the number n. In a comparison, 2 is the target, 3 the key, and 6 the `mod_revision`.
+        // At most one comparison, and one operation in each branch: the n-th field must have the number n. In
+        // a comparison, 2 is the target, 3 the key, and 6 the `mod_revision`.
         Some((TxnRequest::FIELD, txn)) => (1..).zip(fields(txn)).all(|part| match part {
             (1, Some((1, compare))) => fields(compare).all(|field| match field {
                 Some((2, target)) => target == [CompareTarget::Mod as u8],
@@ -206,7 +216,8 @@ pub fn is_simple_write(data: &[u8]) -> bool {
     }
 }
 
-/// Iterates over the numbers and contents of a message's fields. Yields `None` for a malformed field or another wire type, and the caller must stop there.
+/// Iterates over the numbers and contents of a message's fields. Yields `None` for a malformed field or
+/// another wire type, and the caller must stop there.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, &[u8])>> {
     fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
         let (field, wire) = encoding::decode_key(message).ok()?;

@@ -1,6 +1,8 @@
-//! Strings that are not UTF-8, such as a user's name in Latin-1. etcd up to 3.6 accepts, logs and stores them.
+//! Strings that are not UTF-8, such as a user's name in Latin-1. etcd up to 3.6 accepts, logs and stores
+//! them.
 //!
-//! In memory, each invalid byte is the noncharacter U+FFFF and two hexadecimal digits. The database keeps the original bytes.
+//! In memory, each invalid byte is the noncharacter U+FFFF and two hexadecimal digits. The database keeps the
+//! original bytes.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -34,7 +36,8 @@ pub fn is_escaped(text: &str) -> bool {
     original(text).is_some()
 }
 
-/// The bytes whose escaped form is `text`; `None` if `text` has no escapes, or [`escape`] could not have produced it.
+/// The bytes whose escaped form is `text`; `None` if `text` has no escapes, or [`escape`] could not have
+/// produced it.
 fn original(text: &str) -> Option<Vec<u8>> {
     let (first, rest) = text.split_once(MARK)?;
     let mut bytes = first.as_bytes().to_vec();

@@ -1,9 +1,12 @@
-//! Decides which settings are secret, and hides them. The server log, `/debug`, errors and printed commands all use [`is_secret`].
+//! Decides which settings are secret, and hides them. The server log, `/debug`, errors and printed commands
+//! all use [`is_secret`].
 
 /// The text that is printed in place of a secret.
 pub const HIDDEN: &str = "***";
 
-/// Whether the value of a flag is secret: a password or a token, `user:password`, a URL with credentials, or a PEM key that was given in place of its path. `flag` has no leading dashes, and is empty if it is unknown.
+/// Whether the value of a flag is secret: a password or a token, `user:password`, a URL with credentials, or
+/// a PEM key that was given in place of its path. `flag` has no leading dashes, and is empty if it is
+/// unknown.
 pub fn is_secret(flag: &str, value: &str) -> bool {
     ["password", "secret", "jwt-token", "-auth-token"].iter().any(|end| flag.ends_with(end))
         || flag.ends_with("user") && value.contains(':')
@@ -20,7 +23,8 @@ fn is_path(url: &str) -> bool {
     url.starts_with("file://")
 }
 
-/// Whether a URL has a `user@` part. `%40` counts too, since a query parameter can hold a percent-encoded URL.
+/// Whether a URL has a `user@` part. `%40` counts too, since a query parameter can hold a percent-encoded
+/// URL.
 fn has_user(url: &str) -> bool {
     url.split_once(':').is_some_and(|(_, rest)| rest.contains('@') || rest.contains("%40"))
 }
@@ -61,7 +65,8 @@ pub fn in_message(message: &str) -> String {
 
 /// A command line without its secrets.
 pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
-    // `awaiting` is the flag whose value is the next word. The shell splits an unquoted PEM key into several words, so all words after the start of a key are hidden.
+    // `awaiting` is the flag whose value is the next word. The shell splits an unquoted PEM key into several
+    // words, so all words after the start of a key are hidden.
     let mut awaiting = String::new();
     let mut follows_key = false;
     let shown = words.into_iter().map(|word| {

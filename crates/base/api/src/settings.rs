@@ -1,4 +1,5 @@
-//! Compares the settings of members and replicas, for `cairn settings`, the console and the problem `SettingsDiffer`.
+//! Compares the settings of members and replicas, for `cairn settings`, the console and the problem
+//! `SettingsDiffer`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,10 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cairnpb::setting::Comparison;
 use crate::cairnpb::{Setting, SettingValue, SettingsResponse};
 
-/// The settings that decide whether a request succeeds, so that clients notice a member or a replica with another value.
+/// The settings that decide whether a request succeeds, so that clients notice a member or a replica with
+/// another value.
 const OF_ALL: [&str; 3] = ["auth-token", "max-request-bytes", "max-txn-ops"];
 
-/// The further settings that clients notice on a member. A replica does not use them, or may serve other clients than the members.
+/// The further settings that clients notice on a member. A replica does not use them, or may serve other
+/// clients than the members.
 const OF_MEMBERS: [&str; 8] = [
     "auth-token-ttl",
     "auto-compaction-retention",
@@ -30,7 +33,9 @@ pub fn noticed_by_clients(settings: &[Setting], is_replica: bool) -> Vec<String>
         .collect()
 }
 
-/// Merges the responses of single processes, each with the name of its process, and marks the settings that differ. A process of another release may lack a setting, which is not a difference. `missing` lists the processes that did not respond.
+/// Merges the responses of single processes, each with the name of its process, and marks the settings that
+/// differ. A process of another release may lack a setting, which is not a difference. `missing` lists the
+/// processes that did not respond.
 pub fn compare(responses: Vec<(String, SettingsResponse)>, missing: Vec<String>) -> SettingsResponse {
     let mut merged: BTreeMap<String, Setting> = BTreeMap::new();
     let mut processes = Vec::new();

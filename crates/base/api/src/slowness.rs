@@ -1,9 +1,12 @@
-//! Explains why requests are slow or fail, from the [measurements](crate::activity) of all members and replicas.
+//! Explains why requests are slow or fail, from the [measurements](crate::activity) of all members and
+//! replicas.
 //!
-//! **Problem.** One cause has symptoms everywhere. A member without CPU time also seems to have a slow disk and slow links, and its
-//! peers wait for the quorum. A list of symptoms would blame what is healthy.
+//! **Problem.** One cause has symptoms everywhere. A member without CPU time also seems to have a slow disk
+//! and slow links, and its peers wait for the quorum. A list of symptoms would blame what is healthy.
 //!
-//! **Idea.** Causes are checked in a fixed order, separately in each *window* of 30 seconds. Once a process has a cause, it is *explained*, and the later checks ignore its symptoms. A machine is blamed only for what it has measured itself or what all of its peers see.
+//! **Idea.** Causes are checked in a fixed order, separately in each *window* of 30 seconds. Once a process
+//! has a cause, it is *explained*, and the later checks ignore its symptoms. A machine is blamed only for
+//! what it has measured itself or what all of its peers see.
 //!
 //! | module | contents |
 //! |---|---|
@@ -23,7 +26,8 @@ use crate::cairnpb::{Activity, Finding, ProcessActivity, SlowRequest, SlowRespon
 /// The most findings in a response.
 const MAX_FINDINGS: usize = 10;
 
-/// A shorter window counts as this many seconds, so that a process that has just started does not show inflated rates.
+/// A shorter window counts as this many seconds, so that a process that has just started does not show
+/// inflated rates.
 const SHORTEST_WINDOW: f64 = 5.0;
 
 impl SlowRequest {
@@ -33,8 +37,8 @@ impl SlowRequest {
     }
 }
 
-/// Combines the responses of single processes, and finds the causes. `missing` has the other processes, each as `name: reason`.
-/// The result has no header.
+/// Combines the responses of single processes, and finds the causes. `missing` has the other processes, each
+/// as `name: reason`. The result has no header.
 pub fn explain(
     responses: impl IntoIterator<Item = SlowResponse>,
     missing: Vec<String>,
@@ -101,7 +105,8 @@ fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
     all
 }
 
-/// The key by which subjects are compared: the IP address if the subject is a client's socket address, or else the subject itself.
+/// The key by which subjects are compared: the IP address if the subject is a client's socket address, or
+/// else the subject itself.
 fn without_port(subject: &str) -> Result<std::net::IpAddr, &str> {
     subject.parse::<std::net::SocketAddr>().map(|address| address.ip()).map_err(|_| subject)
 }

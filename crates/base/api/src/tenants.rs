@@ -1,16 +1,20 @@
 //! Constants and calculations about tenants and kept history that members and Cairn's commands share.
 //!
-//! *Kept history* is history that clients have compacted, but that `--keep-history` retains. A client's *compaction floor* is the revision below which its reads fail as compacted, even if the history is kept.
+//! *Kept history* is history that clients have compacted, but that `--keep-history` retains. A client's
+//! *compaction floor* is the revision below which its reads fail as compacted, even if the history is kept.
 
 use bytes::Bytes;
 
 use crate::binary_size;
 use crate::cairnpb::{OverviewResponse, Tenant};
 
-/// The gRPC metadata with which a user with the role `root` reads kept history below the compaction floor, in ranges and transactions. It also exempts writes from tenants' write rates, and makes a physical compaction erase kept history. Its value is ignored.
+/// The gRPC metadata with which a user with the role `root` reads kept history below the compaction floor, in
+/// ranges and transactions. It also exempts writes from tenants' write rates, and makes a physical compaction
+/// erase kept history. Its value is ignored.
 pub const KEPT_HISTORY_HEADER: &str = "cairn-kept-history";
 
-/// The key with which kube-apiservers agree on compactions. It is the only one outside of their `--etcd-prefix`.
+/// The key with which kube-apiservers agree on compactions. It is the only one outside of their
+/// `--etcd-prefix`.
 pub const COMPACTION_COUNTER: &[u8] = b"compact_rev_key";
 
 /// The percentage of its quota at which a tenant is reported.
@@ -33,7 +37,8 @@ impl Tenant {
     }
 }
 
-/// The sum of the tenants' quotas. `tenants` must be sorted by prefix. A tenant that is nested in another tenant's prefix does not count.
+/// The sum of the tenants' quotas. `tenants` must be sorted by prefix. A tenant that is nested in another
+/// tenant's prefix does not count.
 pub fn total_quota(tenants: &[Tenant]) -> i64 {
     let mut outermost: Vec<&Tenant> = tenants.iter().collect();
     outermost.dedup_by(|next, outer| next.prefix.starts_with(&outer.prefix));

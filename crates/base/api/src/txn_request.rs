@@ -1,7 +1,8 @@
 //! A hand-written `TxnRequest`, whose decoder has its own limit for nested transactions.
 //!
-//! prost decodes at most 100 nested messages, counted from the outermost. In the log a transaction is inside another message,
-//! so one that was accepted from a client might be unreadable there. So nested transactions are counted here.
+//! prost decodes at most 100 nested messages, counted from the outermost. In the log a transaction is inside
+//! another message, so one that was accepted from a client might be unreadable there. So nested transactions
+//! are counted here.
 
 use bytes::{Buf, BufMut};
 use prost::encoding::{self, DecodeContext, WireType, message};

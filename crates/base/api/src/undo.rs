@@ -1,9 +1,10 @@
 //! Calculations that `cairn undo` and the `Log` RPC must do alike.
 //!
-//! `cairn undo` reverts the changes of past revisions. `cairn log` lists revisions through the `Log` RPC, and prints an undo command with a checksum ([`PlanSum`]) for each.
+//! `cairn undo` reverts the changes of past revisions. `cairn log` lists revisions through the `Log` RPC, and
+//! prints an undo command with a checksum ([`PlanSum`]) for each.
 
-/// Whether a key with this lease holds or waits for a lock or an election. The lock service and etcd's client libraries name such
-/// a key `NAME/LEASE`, with the lease in hexadecimal.
+/// Whether a key with this lease holds or waits for a lock or an election. The lock service and etcd's client
+/// libraries name such a key `NAME/LEASE`, with the lease in hexadecimal.
 pub fn is_lock(key: &[u8], lease: i64) -> bool {
     lease != 0 && key.ends_with(lock_suffix(lease).as_bytes())
 }
@@ -20,7 +21,9 @@ pub const MAX_LOGGED_VALUES: usize = 10_000;
 /// A value with its `mod_revision`; none if the key does not exist.
 pub type Version<'a> = Option<(&'a [u8], i64)>;
 
-/// The checksum of an undo plan: of the versions that it overwrites, and of those that it restores. It distinguishes clusters that have the same ID but different histories, as clusters with default settings and restored copies do.
+/// The checksum of an undo plan: of the versions that it overwrites, and of those that it restores. It
+/// distinguishes clusters that have the same ID but different histories, as clusters with default settings
+/// and restored copies do.
 ///
 /// Printed commands contain the result, so it must stay the same in later releases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +36,8 @@ pub struct PlanSum {
 }
 
 impl PlanSum {
-    /// Adds a key with the version that is overwritten (`overwritten`) and the version that is restored (`restored`). The order of the keys does not matter.
+    /// Adds a key with the version that is overwritten (`overwritten`) and the version that is restored
+    /// (`restored`). The order of the keys does not matter.
     pub fn add(&mut self, key: &[u8], overwritten: Version<'_>, restored: Version<'_>) {
         self.keys += 1;
         self.overwritten = self.overwritten.wrapping_add(hash(b's', key, overwritten));
@@ -45,7 +49,8 @@ impl PlanSum {
         self.overwritten.wrapping_add(self.restored)
     }
 
-    /// Whether the plan has more keys than the `Log` RPC reads previous values for. [`PlanSum::logged`] then leaves out the restored versions.
+    /// Whether the plan has more keys than the `Log` RPC reads previous values for. [`PlanSum::logged`] then
+    /// leaves out the restored versions.
     pub fn is_large(&self) -> bool {
         self.keys > MAX_LOGGED_VALUES
     }
@@ -61,7 +66,8 @@ impl PlanSum {
     }
 }
 
-/// FNV-1a of one side of a change, with the final mix of MurmurHash3. Without that, sums often stay equal when keys swap values.
+/// FNV-1a of one side of a change, with the final mix of MurmurHash3. Without that, sums often stay equal
+/// when keys swap values.
 fn hash(side: u8, key: &[u8], version: Version<'_>) -> u32 {
     let (value, revision) = version.unwrap_or_default();
     let parts: [&[u8]; 5] = [&[side], &(key.len() as u64).to_le_bytes(), key, value, &revision.to_le_bytes()];

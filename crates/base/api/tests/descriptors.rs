@@ -1,7 +1,7 @@
 //! `proto/` has the packages, messages, numbers, types and method signatures of etcd 3.7.5.
 //!
-//! The lists in `tests/data` are from etcd's own files. Every row must exist, and nothing without a row. Messages without
-//! fields have no rows, so they are listed here. Cairn's own package is another matter.
+//! The lists in `tests/data` are from etcd's own files. Every row must exist, and nothing without a row.
+//! Messages without fields have no rows, so they are listed here. Cairn's own package is another matter.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

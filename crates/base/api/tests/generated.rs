@@ -1,5 +1,5 @@
-//! Compiles `proto/` to `src/generated`, or checks that those files are current. They are committed, since the compiler
-//! would add 40 packages to every first build.
+//! Compiles `proto/` to `src/generated`, or checks that those files are current. They are committed, since
+//! the compiler would add 40 packages to every first build.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

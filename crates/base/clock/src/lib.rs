@@ -1,8 +1,8 @@
 //! Time for `async` code that runs both in the server and in the simulator.
 //!
-//! The server implements [`Clock`] with tokio's timers, and the simulator with its event queue. Code that is generic over the trait
-//! may use `tokio::sync`, which needs no runtime. It must not use `tokio::time`, `tokio::spawn`, or `select!` without `biased`, which
-//! draws a random number.
+//! The server implements [`Clock`] with tokio's timers, and the simulator with its event queue. Code that is
+//! generic over the trait may use `tokio::sync`, which needs no runtime. It must not use `tokio::time`,
+//! `tokio::spawn`, or `select!` without `biased`, which draws a random number.
 
 mod retry;
 

@@ -6,8 +6,8 @@ use crate::Clock;
 
 /// The delays between attempts. Each is twice as long as the one before, up to a limit.
 ///
-/// Work that is repeated until it succeeds uses [`retry`]. A loop that goes on after a success, or whose delay an event can
-/// interrupt, takes its delays from this type and reports its failures itself.
+/// Work that is repeated until it succeeds uses [`retry`]. A loop that goes on after a success, or whose
+/// delay an event can interrupt, takes its delays from this type and reports its failures itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -39,7 +39,8 @@ impl Backoff {
     }
 }
 
-/// Repeats `attempt` until it succeeds. `report` gets the error of each attempt before the delay, and `None` after the success.
+/// Repeats `attempt` until it succeeds. `report` gets the error of each attempt before the delay, and `None`
+/// after the success.
 pub async fn retry<T, E, Attempt: Future<Output = Result<T, E>>>(
     clock: &impl Clock,
     mut backoff: Backoff,

@@ -1,7 +1,7 @@
 //! Concatenates CRC-32C checksums without their bytes.
 //!
-//! A checksum is a polynomial over GF(2), with x⁰ in its highest bit. Appending `n` bytes multiplies it by x⁸ⁿ
-//! and adds their checksum. The libraries compute that power in each call; here it comes from a table.
+//! A checksum is a polynomial over GF(2), with x⁰ in its highest bit. Appending `n` bytes multiplies it by
+//! x⁸ⁿ and adds their checksum. The libraries compute that power in each call; here it comes from a table.
 
 use std::sync::LazyLock;
 

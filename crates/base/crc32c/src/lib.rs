@@ -1,6 +1,8 @@
 //! CRC-32C, the checksum of etcd's WAL and hashes, and of Cairn's rows and pages.
 //!
-//! A long value is checksummed four times on its way to the disk, and once for each read. The library `crc-fast` computes the sums with vector instructions, which is twice as fast for such values as the processor's CRC instruction alone.
+//! A long value is checksummed four times on its way to the disk, and once for each read. The library
+//! `crc-fast` computes the sums with vector instructions, which is twice as fast for such values as the
+//! processor's CRC instruction alone.
 
 mod concatenate;
 

@@ -1,11 +1,15 @@
 //! Runs long-lived tasks on as few single-threaded runtimes as their load needs.
 //!
-//! **Problem.** Each thread in use costs a wake-up for every event, and megabytes in the allocator. But a connection that is idle when
-//! it is accepted may be busy later, so it cannot be placed once and for all.
+//! **Problem.** Each thread in use costs a wake-up for every event, and megabytes in the allocator. But a
+//! connection that is idle when it is accepted may be busy later, so it cannot be placed once and for all.
 //!
-//! **Idea.** The *width* is the number of threads in use, and the task with the key `k` runs on thread `k % width`. The width doubles when one thread is busy, and halves while the average load is low. After such a change, a task moves to its new thread the next time it is woken. There is no timer: each thread measures the time that it spends polling tasks.
+//! **Idea.** The *width* is the number of threads in use, and the task with the key `k` runs on thread
+//! `k % width`. The width doubles when one thread is busy, and halves while the average load is low. After
+//! such a change, a task moves to its new thread the next time it is woken. There is no timer: each thread
+//! measures the time that it spends polling tasks.
 //!
-//! **Left out.** A task's timers stay with the runtime that made them, so no runtime may shut down while another one still polls tasks.
+//! **Left out.** A task's timers stay with the runtime that made them, so no runtime may shut down while
+//! another one still polls tasks.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -25,13 +29,16 @@ pub const MIN_WIDTH: usize = 2;
 
 /// The interval in which a thread measures its load.
 const WINDOW: Duration = Duration::from_millis(500);
-/// A thread is busy if it polls tasks for this long within one [`WINDOW`]. Waits for the disk count, since more threads would overlap them. Waits for a core do not count.
+/// A thread is busy if it polls tasks for this long within one [`WINDOW`]. Waits for the disk count, since
+/// more threads would overlap them. Waits for a core do not count.
 const BUSY: Duration = Duration::from_millis(150);
 
 /// A single poll counts for at most this long, so that a pause of the process is not mistaken for load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
 
-/// How often the width may shrink. It is halved until the last period's load, spread over the remaining threads, averages at least a quarter of [`BUSY`] per window. So the short peaks of a periodic client keep no threads in use.
+/// How often the width may shrink. It is halved until the last period's load, spread over the remaining
+/// threads, averages at least a quarter of [`BUSY`] per window. So the short peaks of a periodic client keep
+/// no threads in use.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The polls between two moves of a task, after [`Threads::shuffle`].
@@ -94,7 +101,8 @@ impl Threads {
         })
     }
 
-    /// For tests: uses all threads whatever the load, and keeps moving the tasks. Call it before the first thread enters.
+    /// For tests: uses all threads whatever the load, and keeps moving the tasks. Call it before the first
+    /// thread enters.
     pub fn shuffle(&self) {
         self.is_shuffled.store(true, Relaxed);
         self.width.store(self.runtimes.len(), Relaxed);
@@ -145,7 +153,8 @@ impl Threads {
         });
     }
 
-    /// Detects blocked threads: sends each running thread a trivial task, and returns the most ticks for which such a task has been waiting. Call it once per tick. It wakes no idle thread.
+    /// Detects blocked threads: sends each running thread a trivial task, and returns the most ticks for
+    /// which such a task has been waiting. Call it once per tick. It wakes no idle thread.
     pub fn probe(&self) -> u64 {
         let probe = |(runtime, ticks): (&Handle, &Arc<AtomicU64>)| {
             let is_parked = runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
@@ -186,7 +195,8 @@ impl Threads {
             }
             (load_period.since, load_period.load) = (now, Duration::ZERO);
         }
-        // A window that began before the last widening includes tasks that have moved away since, so it must not widen again.
+        // A window that began before the last widening includes tasks that have moved away since, so it must
+        // not widen again.
         let widens = load >= BUSY && start >= load_period.widened;
         self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
         if widens {

@@ -1,8 +1,8 @@
-//! Failpoints: places in the code where a test can stop a member, delay it or make it fail. They have the names and
-//! positions of etcd's, which etcd's own test suites use.
+//! Failpoints: places in the code where a test can stop a member, delay it or make it fail. They have the
+//! names and positions of etcd's, which etcd's own test suites use.
 //!
-//! They exist only in a build with the feature `armed` (`cargo build -p cairn --features failpoints`). Such a build
-//! is controlled like an etcd with gofail: by the environment variable `GOFAIL_FAILPOINTS`
+//! They exist only in a build with the feature `armed` (`cargo build -p cairn --features failpoints`). Such a
+//! build is controlled like an etcd with gofail: by the environment variable `GOFAIL_FAILPOINTS`
 //! (`raftBeforeSave=sleep("200ms");beforeCommit=panic`), and over HTTP at the address in `GOFAIL_HTTP`.
 #![forbid(unsafe_code)]
 

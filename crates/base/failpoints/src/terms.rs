@@ -1,4 +1,5 @@
-//! Parses and evaluates the setting of a failpoint, in gofail's syntax. A setting is a list of *terms*, separated by `->`. Each term is an action with optional conditions.
+//! Parses and evaluates the setting of a failpoint, in gofail's syntax. A setting is a list of *terms*,
+//! separated by `->`. Each term is an action with optional conditions.
 //!
 //! ```text
 //! panic                        each time
@@ -101,7 +102,8 @@ fn conditions(mut text: &str) -> Option<(Vec<Condition>, &str)> {
     Some((conditions, text))
 }
 
-/// Parses an action's optional argument in parentheses. Returns the argument with whether it was quoted, and the rest of the text.
+/// Parses an action's optional argument in parentheses. Returns the argument with whether it was quoted, and
+/// the rest of the text.
 fn value(text: &str) -> Option<(Option<(&str, bool)>, &str)> {
     let Some(inner) = text.strip_prefix('(') else { return Some((None, text)) };
     if let Some(quoted) = inner.strip_prefix('"') {

@@ -71,7 +71,8 @@ impl<R> Command<R> {
     }
 }
 
-/// Follows the names in a command line. Returns the commands on the way, the root first, and the rest of the line.
+/// Follows the names in a command line. Returns the commands on the way, the root first, and the rest of the
+/// line.
 pub fn find<R>(root: &'static Command<R>, line: &[String]) -> (Vec<&'static Command<R>>, Vec<String>) {
     let mut path = vec![root];
     let mut line = line.to_vec();

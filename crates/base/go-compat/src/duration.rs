@@ -40,7 +40,8 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
         .map_err(|cause| DurationError { text: text.to_owned(), cause })
 }
 
-/// As [`parse`], with two units that Go lacks: `d` for 24 hours and `w` for 7 days. The result may exceed Go's 292 years.
+/// As [`parse`], with two units that Go lacks: `d` for 24 hours and `w` for 7 days. The result may exceed
+/// Go's 292 years.
 pub fn parse_with_days(text: &str) -> Option<i128> {
     let unit = |name: &str| match name {
         "d" => Some(86_400 * SECOND),
@@ -63,7 +64,8 @@ fn go_unit(name: &str) -> Option<i128> {
     })
 }
 
-/// Parses a duration. `units` returns the nanoseconds of a unit, and `longest` is the largest accepted magnitude.
+/// Parses a duration. `units` returns the nanoseconds of a unit, and `longest` is the largest accepted
+/// magnitude.
 fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Result<i128, ParseError> {
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),

@@ -1,5 +1,5 @@
-//! Command-line flags with the rules of pflag, which etcd's commands use. Flags may precede or follow arguments:
-//! `--name=value`, `--name value`, `-n value`, `-nvalue`.
+//! Command-line flags with the rules of pflag, which etcd's commands use. Flags may precede or follow
+//! arguments: `--name=value`, `--name value`, `-n value`, `-nvalue`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,7 +71,8 @@ pub enum Kind {
     Uint32,
     /// A duration such as `10s`.
     Duration,
-    /// Words, separated by commas (CSV, so they may be quoted). The lists of a repeated flag are concatenated.
+    /// Words, separated by commas (CSV, so they may be quoted). The lists of a repeated flag are
+    /// concatenated.
     Words,
 }
 
@@ -175,7 +176,8 @@ impl Flags {
         self.known.iter().copied().find(|flag| flag.short == Some(letter))
     }
 
-    /// Parses a command line, and returns the arguments that are not flags. Everything behind `--` is an argument.
+    /// Parses a command line, and returns the arguments that are not flags. Everything behind `--` is an
+    /// argument.
     ///
     /// # Errors
     /// pflag's message.

@@ -1,5 +1,6 @@
 //! Text in the formats of Go's standard library, for users and scripts that expect etcd's: strings, numbers,
-//! durations, system errors and command lines. Existing Rust crates are not used, because their rules and messages differ from Go's.
+//! durations, system errors and command lines. Existing Rust crates are not used, because their rules and
+//! messages differ from Go's.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -41,7 +42,8 @@ pub fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
     let mut written = 0;
     while let Some(&byte) = bytes.get(read) {
         let next = bytes.get(read + 1).copied().unwrap_or(0);
-        // Test for the start of a multi-byte character. `&` avoids a branch, which binary values would make unpredictable.
+        // Test for the start of a multi-byte character. `&` avoids a branch, which binary values would make
+        // unpredictable.
         if (byte >= 0xc2) & (next & 0xc0 == 0x80)
             && let Some(letter) = first_letter(&bytes[read..])
         {
@@ -113,7 +115,8 @@ fn write_letter(letter: char, room: &mut [u8]) -> usize {
     2 + digits
 }
 
-/// Whether Go prints the character unescaped. Rust's `escape_debug` escapes the same characters, except at the beginning of a string, so the character is tested after an `a`.
+/// Whether Go prints the character unescaped. Rust's `escape_debug` escapes the same characters, except at
+/// the beginning of a string, so the character is tested after an `a`.
 fn is_printable(letter: char) -> bool {
     let mut pair = [b'a'; 5];
     let length = 1 + letter.encode_utf8(&mut pair[1..]).len();

@@ -36,7 +36,8 @@ pub fn error(status: StatusCode, text: &str) -> Response<Bytes> {
     response
 }
 
-/// If the path has empty, `.` or `..` segments, as `//health` does, returns a redirect to the normalized path. The status is 307, so the client keeps its method and body.
+/// If the path has empty, `.` or `..` segments, as `//health` does, returns a redirect to the normalized
+/// path. The status is 307, so the client keeps its method and body.
 pub fn to_clean_path<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     let mut clean = clean_path(request.uri().path())?;
     if let Some(query) = request.uri().query() {

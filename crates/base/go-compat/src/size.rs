@@ -1,4 +1,5 @@
-//! Sizes, as Go programs, Kubernetes and systemd write them: `8GiB` and `8Gi` are powers of 1,024, `8GB` and `8G` of 1,000.
+//! Sizes, as Go programs, Kubernetes and systemd write them: `8GiB` and `8Gi` are powers of 1,024, `8GB` and
+//! `8G` of 1,000.
 
 /// Parses a number of bytes, with or without a unit.
 pub fn parse(text: &str) -> Option<u64> {
@@ -11,7 +12,8 @@ pub fn parse(text: &str) -> Option<u64> {
     Some((number.parse::<f64>().ok()? * base.powi(power as i32)) as u64)
 }
 
-/// Converts a value such as `8GiB` to bytes, if the flag `name` counts bytes. Returns `None` for any other flag and for a value without a unit, which are parsed as in etcd.
+/// Converts a value such as `8GiB` to bytes, if the flag `name` counts bytes. Returns `None` for any other
+/// flag and for a value without a unit, which are parsed as in etcd.
 pub fn of_flag(name: &str, value: &str) -> Option<u64> {
     let has_unit = value.ends_with(char::is_alphabetic);
     parse(value).filter(|_| has_unit && counts_bytes(name))

@@ -1,6 +1,7 @@
 //! Carries arbitrary bytes in strings. Keys and values need not be UTF-8, but flags are parsed as strings.
 //!
-//! [`of`] maps each invalid byte to one of the last 256 code points of Unicode, and [`bytes`] maps it back when a request is built. Python treats command-line arguments in a similar way.
+//! [`of`] maps each invalid byte to one of the last 256 code points of Unicode, and [`bytes`] maps it back
+//! when a request is built. Python treats command-line arguments in a similar way.
 
 use bytes::Bytes;
 
@@ -54,7 +55,8 @@ pub(crate) fn write_bytes(text: &str, bytes: &mut Vec<u8>) {
 /// Whether all bytes are visible ASCII characters or spaces.
 #[inline(never)]
 pub fn is_printable_ascii(bytes: &[u8]) -> bool {
-    // `fold` has no early exit, unlike `all`, so the compiler vectorizes it at this crate's optimization level.
+    // `fold` has no early exit, unlike `all`, so the compiler vectorizes it at this crate's optimization
+    // level.
     bytes.iter().fold(true, |all, byte| all & (b' '..=b'~').contains(byte))
 }
 

@@ -1,4 +1,5 @@
-//! The frames in which Kubernetes 1.38 stores compressed objects (KEP-6264). Encryption, if any, is around the frame.
+//! The frames in which Kubernetes 1.38 stores compressed objects (KEP-6264). Encryption, if any, is around
+//! the frame.
 //!
 //! | bytes | content |
 //! |---|---|

@@ -1,4 +1,6 @@
-//! *Containers* are the Kubernetes objects whose deletion first deletes other objects: Namespaces, and CustomResourceDefinitions (*definitions* for short). This module maps between a container and the keys of its objects.
+//! *Containers* are the Kubernetes objects whose deletion first deletes other objects: Namespaces, and
+//! CustomResourceDefinitions (*definitions* for short). This module maps between a container and the keys of
+//! its objects.
 
 use crate::Path;
 
@@ -30,7 +32,8 @@ impl Container {
         Container { root: root.to_vec(), is_namespace: false, name: name.to_owned() }
     }
 
-    /// The container that is stored at `key`, if the key ends like that of a container. The start of the key becomes `root`, and the caller must check that it really is an API server's prefix.
+    /// The container that is stored at `key`, if the key ends like that of a container. The start of the key
+    /// becomes `root`, and the caller must check that it really is an API server's prefix.
     pub fn at(key: &[u8]) -> Option<Container> {
         let (folder, name) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
         let name = str::from_utf8(name).ok()?;
@@ -70,7 +73,8 @@ impl Container {
         Path::parse(&self.root, key).is_some_and(|path| Container::around(&path).contains(self))
     }
 
-    /// The key of a Namespace's default ServiceAccount. Kubernetes recreates that unless the Namespace is terminating.
+    /// The key of a Namespace's default ServiceAccount. Kubernetes recreates that unless the Namespace is
+    /// terminating.
     pub fn default_account(&self) -> Option<Vec<u8>> {
         self.is_namespace.then(|| self.below_root(&format!("serviceaccounts/{}/default", self.name)))
     }

@@ -1,6 +1,7 @@
 //! Converts an object from protobuf to the JSON tree that the API server would return.
 //!
-//! A field that the schema lacks, or that does not have the expected type, appears under its number with a guessed type.
+//! A field that the schema lacks, or that does not have the expected type, appears under its number with a
+//! guessed type.
 
 use std::collections::BTreeMap;
 

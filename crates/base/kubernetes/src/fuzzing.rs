@@ -30,7 +30,8 @@ pub fn object(input: &[u8]) {
     assert_eq!(masked(text), masked(&"x".repeat(text.len())));
 }
 
-/// Checks that the YAML for `value` has no control characters, and that libyaml parses it back to the same object.
+/// Checks that the YAML for `value` has no control characters, and that libyaml parses it back to the same
+/// object.
 fn check(value: &[u8]) {
     let _ = (metadata(value), service_addresses(value));
     let [masked, whole] = [false, true].map(|all| render(value, Show { secrets: all, managed_fields: all }));
@@ -60,7 +61,8 @@ fn is_same(document: &Document, node: i32, expected: &Value) -> bool {
         (NodeData::Sequence { items, .. }, Value::Array(values)) => {
             items.len() == values.len() && items.iter().zip(values).all(|(item, value)| same(*item, value))
         }
-        // libyaml returns every scalar as text. So check that a string which would parse as a JSON number, boolean or null is quoted, since every YAML schema has those types.
+        // libyaml returns every scalar as text. So check that a string which would parse as a JSON number,
+        // boolean or null is quoted, since every YAML schema has those types.
         (NodeData::Scalar { value, style }, Value::String(text)) => {
             value == text && (*style != ScalarStyle::Plain || value.parse::<Value>().is_err())
         }

@@ -31,7 +31,8 @@ const SHORT_NAMES: &str = "all=cronjobs all=daemonsets all=deployments all=horiz
     quota=resourcequotas rc=replicationcontrollers rs=replicasets sa=serviceaccounts sc=storageclasses sts=statefulsets \
     svc=services vac=volumeattributesclasses";
 
-/// The resources that running processes keep renewing. Restoring an old Lease can give an election two leaders.
+/// The resources that running processes keep renewing. Restoring an old Lease can give an election two
+/// leaders.
 const LEASES: [&str; 3] = ["leases", "masterleases", "peerserverleases"];
 
 /// The resources that are recognized below any root, each with the number of parts that follow it in a key.
@@ -67,8 +68,8 @@ impl<'a> Path<'a> {
         Some(Path { root: &key[..root.len()], group, resource, namespace, name })
     }
 
-    /// Like [`Path::parse`], but it also finds a Lease, an Event or a Namespace below another root, if the API server has written
-    /// its value.
+    /// Like [`Path::parse`], but it also finds a Lease, an Event or a Namespace below another root, if the
+    /// API server has written its value.
     pub fn find(root: &[u8], key: &'a [u8], value: &[u8]) -> Option<Path<'a>> {
         let given = Path::parse(root, key);
         // Object names have no slash. If the parsed name has one, the real root is longer than `root`.
@@ -85,7 +86,8 @@ impl<'a> Path<'a> {
                 Stored::Object(object) => object.get("apiVersion").and_then(Value::as_str).map(str::to_owned),
                 Stored::Encrypted(_) | Stored::Damaged(_) => None,
             };
-            // A custom resource can have the same plural. It is recognized by its API group, which precedes the plural in the key.
+            // A custom resource can have the same plural. It is recognized by its API group, which precedes
+            // the plural in the key.
             let group = version.as_deref().and_then(|version| version.split_once('/'));
             let is_custom = group.is_some_and(|(group, _)| above.ends_with(format!("/{group}").as_bytes()));
             (!is_custom).then_some(path)
@@ -123,8 +125,8 @@ impl<'a> Path<'a> {
         (self.group, self.resource) == ("", "events")
     }
 
-    /// The keys at which an owner of this object can be. A reference has neither the owner's plural nor its scope, so the plural is
-    /// guessed, and the owner may be at none of them.
+    /// The keys at which an owner of this object can be. A reference has neither the owner's plural nor its
+    /// scope, so the plural is guessed, and the owner may be at none of them.
     pub fn keys_of(&self, owner: &Owner) -> Vec<Vec<u8>> {
         let kind = owner.kind.to_ascii_lowercase();
         let plural = match kind.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
@@ -145,7 +147,8 @@ impl<'a> Path<'a> {
         keys.collect()
     }
 
-    /// Whether `kind` names the resource: as `secrets`, `Secret`, `pvc`, `deployments.apps` or `widgets.example.com`.
+    /// Whether `kind` names the resource: as `secrets`, `Secret`, `pvc`, `deployments.apps` or
+    /// `widgets.example.com`.
     fn is_of(&self, kind: &str) -> bool {
         let kind = kind.to_ascii_lowercase();
         let (name, group) = kind.split_once('.').unwrap_or((&kind, ""));
@@ -273,7 +276,8 @@ mod tests {
             for (below, value, expected) in [
                 ("leases/kube-system/kube-scheduler", &lease[..], true),
                 ("leases/kube-system/kube-scheduler", "k8s:enc:aescbc:v1:key:", true),
-                // Below a longer root it looks like an object in a namespace. It also has a lease of etcd, which protects it.
+                // Below a longer root it looks like an object in a namespace. It also has a lease of etcd,
+                // which protects it.
                 ("masterleases/10.0.0.1", &core, root != "/registry/second/"),
                 ("events/shop/web.1", &core, true),
                 ("secrets/leases/db", &core, false),

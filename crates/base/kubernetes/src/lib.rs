@@ -1,7 +1,7 @@
 //! Kubernetes objects as YAML, the way `kubectl get -o yaml` prints them.
 //!
-//! The API server stores built-in kinds as protobuf, which has field numbers but no names, and custom resources as JSON. This
-//! crate converts both to one tree and prints it:
+//! The API server stores built-in kinds as protobuf, which has field numbers but no names, and custom
+//! resources as JSON. This crate converts both to one tree and prints it:
 //!
 //! | module | job |
 //! |---|---|
@@ -15,7 +15,8 @@
 //! | `keys` | splits keys, and selects them by namespace and kind |
 //! | `container` | Namespaces and CustomResourceDefinitions, and the keys of their objects |
 //!
-//! Values come from clients, so any bytes are accepted, and the output has no control characters except line breaks.
+//! Values come from clients, so any bytes are accepted, and the output has no control characters except line
+//! breaks.
 
 mod compression;
 mod container;
@@ -73,14 +74,16 @@ pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED)
 }
 
-/// The provider, version and name of the key that encrypts a value, such as `aescbc:v1:key1`. With KMS it is the plugin's name.
+/// The provider, version and name of the key that encrypts a value, such as `aescbc:v1:key1`. With KMS it is
+/// the plugin's name.
 pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
     let rest = value.strip_prefix(ENCRYPTED)?;
     let (end, _) = rest.iter().enumerate().filter(|(_, byte)| **byte == b':').nth(2)?;
     Some(&rest[..end])
 }
 
-/// The cluster IPs and node ports of a Service, which no other Service may have, such as `IP 10.96.0.7` and `node port 30080`. Empty unless the value is a readable Service.
+/// The cluster IPs and node ports of a Service, which no other Service may have, such as `IP 10.96.0.7` and
+/// `node port 30080`. Empty unless the value is a readable Service.
 pub fn service_addresses(value: &[u8]) -> BTreeSet<String> {
     let Some(Stored::Object(object)) = Stored::parse(value) else { return BTreeSet::new() };
     let spec = object.get("spec").unwrap_or(&Value::Null);
@@ -97,13 +100,14 @@ pub fn can_render(value: &[u8]) -> bool {
     Stored::parse(value).is_some()
 }
 
-/// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be shown.
+/// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be
+/// shown.
 pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
     Stored::parse(value)?.render(None, show)
 }
 
-/// Renders two versions of a key for comparison. In the second one, masked values that differ from the first are marked as
-/// changed. A side that is not an object is None.
+/// Renders two versions of a key for comparison. In the second one, masked values that differ from the first
+/// are marked as changed. A side that is not an object is None.
 pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>; 2] {
     let old = Stored::parse(before);
     let new = Stored::parse(after);
@@ -111,7 +115,9 @@ pub fn render_pair(before: &[u8], after: &[u8], show: Show) -> [Option<Rendered>
     [old.and_then(|old| old.render(None, show)), new]
 }
 
-/// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value means that the key did not exist. `None` if both values are empty, or a non-empty one is not an object. Managed fields are included if nothing else differs.
+/// The line diff of two versions of a key, as [`diff_lines`] prints it. An empty value means that the key did
+/// not exist. `None` if both values are empty, or a non-empty one is not an object. Managed fields are
+/// included if nothing else differs.
 pub fn diff(before: &[u8], after: &[u8], show: Show) -> Option<String> {
     let [old, new] = render_pair(before, after, show);
     if old.is_none() && new.is_none() {
@@ -127,8 +133,8 @@ pub fn diff(before: &[u8], after: &[u8], show: Show) -> Option<String> {
     Some(lines)
 }
 
-/// The changed lines of two texts after `- ` and `+ `, with a few unchanged lines around them and `…` between hunks. Empty if
-/// the lines are equal.
+/// The changed lines of two texts after `- ` and `+ `, with a few unchanged lines around them and `…` between
+/// hunks. Empty if the lines are equal.
 pub fn diff_lines(before: &str, after: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
     let operations =

@@ -1,4 +1,5 @@
-//! Hides the contents of Secrets. Only the fields that are known to be harmless stay, so unknown and damaged ones are hidden too.
+//! Hides the contents of Secrets. Only the fields that are known to be harmless stay, so unknown and damaged
+//! ones are hidden too.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -7,14 +8,16 @@ use serde_json::{Map, Value};
 /// The annotation in which `kubectl apply` keeps a copy of the object, data included.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The name prefixes of the annotations that are shown. Any other annotation can be a copy of the data, which deployment tools keep.
+/// The name prefixes of the annotations that are shown. Any other annotation can be a copy of the data, which
+/// deployment tools keep.
 const HARMLESS: [&str; 3] = ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
 
 pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
     object.get("kind").is_some_and(|kind| kind == "Secret")
 }
 
-/// Whether a value that cannot be decoded may be the remains of a Secret. Its kind can be in the part that is lost.
+/// Whether a value that cannot be decoded may be the remains of a Secret. Its kind can be in the part that is
+/// lost.
 pub(crate) fn may_be_secret(value: &[u8]) -> bool {
     let has =
         |text: &[u8]| value.contains(&text[0]) && value.windows(text.len()).any(|window| window == text);
@@ -24,7 +27,8 @@ pub(crate) fn may_be_secret(value: &[u8]) -> bool {
     is_protobuf || (has(b"\"apiVersion\"") || has(b"\"Secret\"")) && has_data()
 }
 
-/// Replaces each secret value by its size. A value that differs from the one in `previous` is marked, so that a diff shows it.
+/// Replaces each secret value by its size. A value that differs from the one in `previous` is marked, so that
+/// a diff shows it.
 pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<String, Value>>) {
     for (name, value) in object {
         let old = previous.and_then(|previous| previous.get(name));

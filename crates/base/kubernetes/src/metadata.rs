@@ -1,4 +1,5 @@
-//! Reads only the UID, the owners and the deletion mark of a stored object. `cairn undo` needs them for every key that it restores, so the rest is not decoded.
+//! Reads only the UID, the owners and the deletion mark of a stored object. `cairn undo` needs them for every
+//! key that it restores, so the rest is not decoded.
 
 use serde::Deserialize;
 
@@ -43,7 +44,8 @@ pub fn metadata(value: &[u8]) -> Option<Metadata> {
     Some(metadata)
 }
 
-/// Reads the metadata of an object in protobuf. The field numbers are those of `ObjectMeta` and `OwnerReference`. Every stored kind has its metadata in field 1.
+/// Reads the metadata of an object in protobuf. The field numbers are those of `ObjectMeta` and
+/// `OwnerReference`. Every stored kind has its metadata in field 1.
 fn of_protobuf(envelope: &[u8]) -> Option<Metadata> {
     let (_, _, content) = decode::envelope(envelope)?;
     let content = wire::fields(content)?;
@@ -84,7 +86,8 @@ fn of_json(value: &[u8]) -> Option<Metadata> {
         owner_references: Option<Vec<Owner>>,
         deletion_timestamp: Option<String>,
     }
-    // Other clients store JSON too. A substring search rejects their values much faster than the parser would.
+    // Other clients store JSON too. A substring search rejects their values much faster than the parser
+    // would.
     let text = str::from_utf8(value).ok().filter(|text| text.contains("\"apiVersion\""))?;
     let Object { metadata, .. } = serde_json::from_str(text).ok()?;
     Some(Metadata {

@@ -1,13 +1,14 @@
-//! Field names and types of the built-in kinds, parsed on first use from `fields.txt`, which `scripts/dev/kubernetes-fields` generates.
+//! Field names and types of the built-in kinds, parsed on first use from `fields.txt`, which
+//! `scripts/dev/kubernetes-fields` generates.
 //!
 //! ```text
 //! [apps/v1]                                  the apiVersion of the following messages
 //! DeploymentStatus 2:replicas?:int 6:conditions:[]DeploymentCondition
 //! ```
 //!
-//! A field is `number:name:type`. A field without a name is inlined into its parent, and one with `?` is omitted when it has its
-//! zero value, although Go does encode that value in protobuf. `[]` marks a list and `{}` a map with string keys. A message of another
-//! section is written as `v1.PodSpec`.
+//! A field is `number:name:type`. A field without a name is inlined into its parent, and one with `?` is
+//! omitted when it has its zero value, although Go does encode that value in protobuf. `[]` marks a list and
+//! `{}` a map with string keys. A message of another section is written as `v1.PodSpec`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

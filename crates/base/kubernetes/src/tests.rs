@@ -39,7 +39,8 @@ fn yaml(value: &[u8]) -> String {
     render(value, Show::default()).unwrap().yaml
 }
 
-/// The protobuf files of the samples. `KUBERNETES_SAMPLES` names another folder, such as that of all kinds in k8s.io/api.
+/// The protobuf files of the samples. `KUBERNETES_SAMPLES` names another folder, such as that of all kinds in
+/// k8s.io/api.
 fn samples() -> Vec<PathBuf> {
     let own = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
     let folder = std::env::var_os("KUBERNETES_SAMPLES").unwrap_or(own.into());

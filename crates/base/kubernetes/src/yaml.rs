@@ -1,4 +1,5 @@
-//! Prints a JSON tree as YAML in the style of `kubectl`: sorted keys, and list items at the indentation of their key.
+//! Prints a JSON tree as YAML in the style of `kubectl`: sorted keys, and list items at the indentation of
+//! their key.
 
 use std::fmt::Write as _;
 
@@ -61,7 +62,8 @@ fn sequence(out: &mut String, items: &[Value], indent: usize) {
     }
 }
 
-/// Prints a value without children and ends the line. Text of several lines becomes a block, so that a diff shows single lines.
+/// Prints a value without children and ends the line. Text of several lines becomes a block, so that a diff
+/// shows single lines.
 fn scalar(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::String(text) if fits_block(text) => {
@@ -123,7 +125,8 @@ fn is_plain(text: &str) -> bool {
         && text.chars().all(is_visible)
 }
 
-/// Whether YAML 1.1 or 1.2 could read the text as a number or a timestamp. Quantities and IP addresses are neither.
+/// Whether YAML 1.1 or 1.2 could read the text as a number or a timestamp. Quantities and IP addresses are
+/// neither.
 fn is_number_or_date(text: &str) -> bool {
     let digits = text.trim_start_matches(['+', '-']).replace(['_', ':'], "");
     let is_number = digits.starts_with(|first: char| first.is_ascii_digit() || first == '.')

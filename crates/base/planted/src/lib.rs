@@ -1,6 +1,8 @@
 //! Deliberate bugs, enabled one at a time, to check that the simulator finds them.
 //!
-//! Product code that keeps a correctness guarantee calls [`is`], and breaks the guarantee if it returns true. Without the feature `armed`, which only the simulator enables, [`is`] is a constant `false` and costs nothing. With that feature, the environment variable `PLANTED` names the bug.
+//! Product code that keeps a correctness guarantee calls [`is`], and breaks the guarantee if it returns true.
+//! Without the feature `armed`, which only the simulator enables, [`is`] is a constant `false` and costs
+//! nothing. With that feature, the environment variable `PLANTED` names the bug.
 #![forbid(unsafe_code)]
 
 pub mod work;

@@ -1,7 +1,7 @@
 //! Counts the work of a thread, so that a test can compare costs without a clock.
 //!
-//! A unit is a node or a key of the index, a row, a hundred bytes of a long value, a lease, a user or a permission. Without the feature
-//! `counted`, which only tests turn on, counting costs nothing.
+//! A unit is a node or a key of the index, a row, a hundred bytes of a long value, a lease, a user or a
+//! permission. Without the feature `counted`, which only tests turn on, counting costs nothing.
 
 #[cfg(feature = "counted")]
 thread_local! {

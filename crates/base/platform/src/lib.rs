@@ -1,13 +1,14 @@
 //! The system calls that differ between operating systems.
 //!
-//! `linux.rs` has every call that only Linux offers. `portable.rs` has a fallback with the same signature for each, and is
-//! compiled on Linux too, so that it is linted and tested there. No other crate of the server depends on the target system.
-//! Files in `/proc` and `/sys` are read where they are needed; their absence leaves a metric or a limit unset.
+//! `linux.rs` has every call that only Linux offers. `portable.rs` has a fallback with the same signature for
+//! each, and is compiled on Linux too, so that it is linted and tested there. No other crate of the server
+//! depends on the target system. Files in `/proc` and `/sys` are read where they are needed; their absence
+//! leaves a metric or a limit unset.
 //!
 //! # Syncs
 //!
-//! On macOS, `fsync` does not flush the drive's cache. The standard library's [`File::sync_all`] and [`File::sync_data`]
-//! use `fcntl(F_FULLFSYNC)` there, so Cairn and redb sync only through these two.
+//! On macOS, `fsync` does not flush the drive's cache. The standard library's [`File::sync_all`] and
+//! [`File::sync_data`] use `fcntl(F_FULLFSYNC)` there, so Cairn and redb sync only through these two.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -56,8 +57,8 @@ pub fn preempted_time() -> Duration {
 
 static IS_THROWAWAY: AtomicBool = AtomicBool::new(false);
 
-/// Declares that no file of this process has to outlive it. [`sync_all`], [`sync_data`] and [`preallocate`] do nothing from
-/// then on. Only `cairn dev` calls this, and it cannot be undone.
+/// Declares that no file of this process has to outlive it. [`sync_all`], [`sync_data`] and [`preallocate`]
+/// do nothing from then on. Only `cairn dev` calls this, and it cannot be undone.
 pub fn make_files_throwaway() {
     IS_THROWAWAY.store(true, Ordering::Relaxed);
 }
@@ -76,8 +77,8 @@ pub fn sync_data(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     unless_throwaway(sync)
 }
 
-/// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can. Fails with
-/// [`io::ErrorKind::StorageFull`] if that would leave less than twice [`SpaceGuard::RESERVE`].
+/// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can. Fails
+/// with [`io::ErrorKind::StorageFull`] if that would leave less than twice [`SpaceGuard::RESERVE`].
 pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
     unless_throwaway(|| match space::room(file) {
         Some(free) if free < size + 2 * SpaceGuard::RESERVE => Err(Errno::NOSPC.into()),
@@ -85,8 +86,8 @@ pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
     })
 }
 
-/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a failed
-/// checksum as `EIO`, `EILSEQ`, `EBADMSG` or, on Linux, `EUCLEAN`.
+/// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems
+/// report a failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or, on Linux, `EUCLEAN`.
 pub fn is_data_lost(error: &io::Error) -> bool {
     let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG];
     Errno::from_io_error(error)

@@ -30,7 +30,8 @@ const LOCAL_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 const DISKLESS_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1994];
 
 pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
-    // On some file systems a signal interrupts the call. Under a profiler signals never stop, so retries are limited.
+    // On some file systems a signal interrupts the call. Under a profiler signals never stop, so retries are
+    // limited.
     const ATTEMPTS: usize = 3;
     let mut result = Ok(());
     for _ in 0..ATTEMPTS {
@@ -52,7 +53,8 @@ pub fn advise(file: &File, advice: Advice) {
     let _ = fs::fadvise(file, 0, None, advice);
 }
 
-/// Whether a part of a file is a hole, or each of 16 samples of it is in the page cache. Changes the file's position.
+/// Whether a part of a file is a hole, or each of 16 samples of it is in the page cache. Changes the file's
+/// position.
 pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     let data = fs::seek(file, SeekFrom::Data(part.start));
     let is_hole = data.map_or_else(|error| error == Errno::NXIO, |data| data >= part.end);
@@ -60,7 +62,8 @@ pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
 }
 
-/// Reads as much as is in the page cache. [`io::ErrorKind::Unsupported`] if the kernel or the file system cannot do that.
+/// Reads as much as is in the page cache. [`io::ErrorKind::Unsupported`] if the kernel or the file system
+/// cannot do that.
 pub(crate) fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> io::Result<usize> {
     match preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
         // A sandbox may forbid a call that it does not know.
@@ -100,9 +103,14 @@ pub(crate) fn devices_below(device: &Path) -> Vec<OsString> {
     parts.flat_map(|part| devices_below(&part.path())).chain(device.file_name().map(Into::into)).collect()
 }
 
-/// Removes a file. If no process has it open under this name, returns it open for writing, so that the caller can safely truncate or reuse it. `scratch` is an empty directory in the same file system, which is removed too. After an error, the file is at `path`, in `scratch` or removed.
+/// Removes a file. If no process has it open under this name, returns it open for writing, so that the caller
+/// can safely truncate or reuse it. `scratch` is an empty directory in the same file system, which is removed
+/// too. After an error, the file is at `path`, in `scratch` or removed.
 ///
-/// To detect readers, the file is moved into a new directory, which is then deleted. inotify reports that deletion only once no file in the directory is open. Each call first verifies this behavior with a handle of its own: the event must be absent while that handle is open, and arrive when it is closed. (`F_SETLEASE` would need unsafe code.)
+/// To detect readers, the file is moved into a new directory, which is then deleted. inotify reports that
+/// deletion only once no file in the directory is open. Each call first verifies this behavior with a handle
+/// of its own: the event must be absent while that handle is open, and arrive when it is closed.
+/// (`F_SETLEASE` would need unsafe code.)
 pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> {
     let reader = File::open(path)?;
     // Readers on other machines cannot be seen.
@@ -153,7 +161,8 @@ pub fn unlock_memory() -> Result<(), Errno> {
     munlockall()
 }
 
-/// Delays the acknowledgments of a TCP socket for a while. This is only an optimization, so errors are ignored.
+/// Delays the acknowledgments of a TCP socket for a while. This is only an optimization, so errors are
+/// ignored.
 pub fn delay_acknowledgments(socket: BorrowedFd<'_>) {
     let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
 }

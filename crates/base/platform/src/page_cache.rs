@@ -1,6 +1,8 @@
 //! Reads a file on threads that must not wait for the disk.
 //!
-//! Linux can refuse a read that is not in the page cache (`RWF_NOWAIT`). But some file systems do not support that, such as overlayfs and tmpfs, and even a refusal blocks while the device's queue is full. So after a read that has blocked, this module refuses all reads for a hundred times as long as that read lasted.
+//! Linux can refuse a read that is not in the page cache (`RWF_NOWAIT`). But some file systems do not support
+//! that, such as overlayfs and tmpfs, and even a refusal blocks while the device's queue is full. So after a
+//! read that has blocked, this module refuses all reads for a hundred times as long as that read lasted.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -10,10 +12,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-/// A read that lasts this long has waited, either for the disk or only for a core. [`has_fetched`] decides which.
+/// A read that lasts this long has waited, either for the disk or only for a core. [`has_fetched`] decides
+/// which.
 const SLOW: Duration = Duration::from_micros(500);
 
-/// A read that lasts this long always counts as a wait for the disk, since the kernel's I/O counters miss some file systems.
+/// A read that lasts this long always counts as a wait for the disk, since the kernel's I/O counters miss
+/// some file systems.
 const VERY_SLOW: Duration = Duration::from_millis(100);
 
 /// Reads are refused for this multiple of a wait, within a limit.
@@ -32,13 +36,15 @@ pub struct CachedFile {
 }
 
 impl CachedFile {
-    /// Wraps a file. Reads through this handle and its clones no longer update the access time, because that update can wait for the file system's journal.
+    /// Wraps a file. Reads through this handle and its clones no longer update the access time, because that
+    /// update can wait for the file system's journal.
     pub fn new(file: File) -> CachedFile {
         crate::keep_access_time(&file);
         CachedFile { file, can_refuse: true.into(), opened: Instant::now(), paused_until: 0.into() }
     }
 
-    /// Fills `out` from `offset`. Returns false if the read could block, or has failed. The caller then repeats it as an ordinary read, which reports any error.
+    /// Fills `out` from `offset`. Returns false if the read could block, or has failed. The caller then
+    /// repeats it as an ordinary read, which reports any error.
     pub fn read(&self, offset: u64, out: &mut [u8]) -> bool {
         self.unless_paused(
             || self.opened.elapsed(),
@@ -57,7 +63,8 @@ impl CachedFile {
         )
     }
 
-    /// Runs `read` unless reads are paused, and begins a pause if it has waited for the disk. Tests replace `now` and `has_fetched`.
+    /// Runs `read` unless reads are paused, and begins a pause if it has waited for the disk. Tests replace
+    /// `now` and `has_fetched`.
     fn unless_paused(
         &self,
         now: impl Fn() -> Duration,

@@ -1,4 +1,5 @@
-//! The fallback for each call in `linux.rs`, for other operating systems. `linux.rs` documents what each call is for.
+//! The fallback for each call in `linux.rs`, for other operating systems. `linux.rs` documents what each call
+//! is for.
 
 use std::ffi::OsString;
 use std::fs::File;

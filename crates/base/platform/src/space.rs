@@ -1,9 +1,12 @@
-//! Stops the writing of a large file before its disk is full, since a member exits if one of its own writes finds no space.
+//! Stops the writing of a large file before its disk is full, since a member exits if one of its own writes
+//! finds no space.
 //!
-//! The length of a file does not predict the space that it occupies: the file system may compress it. So the free space is
-//! measured while the file grows. A known length can reject a file in advance only on a file system that never compresses.
+//! The length of a file does not predict the space that it occupies: the file system may compress it. So the
+//! free space is measured while the file grows. A known length can reject a file in advance only on a file
+//! system that never compresses.
 //!
-//! Free space is always that of the file's directory. XFS and ext4 report a project quota only for directories.
+//! Free space is always that of the file's directory. XFS and ext4 report a project quota only for
+//! directories.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Seek, SeekFrom, Write};
@@ -19,7 +22,9 @@ const STEP: u64 = 1 << 20;
 
 static SPARES_ROOT_BLOCKS: AtomicBool = AtomicBool::new(false);
 
-/// Makes every [`SpaceGuard`] of this process treat the blocks that ext4 reserves for root as unavailable. A running member needs that: the reported number includes some blocks that not even root can use, so a copy that relies on them can fill the disk.
+/// Makes every [`SpaceGuard`] of this process treat the blocks that ext4 reserves for root as unavailable. A
+/// running member needs that: the reported number includes some blocks that not even root can use, so a copy
+/// that relies on them can fill the disk.
 pub fn spare_root_blocks() {
     SPARES_ROOT_BLOCKS.store(true, Ordering::Relaxed);
 }
@@ -58,7 +63,8 @@ fn directory_of(file: &File) -> Option<PathBuf> {
     (path.pop() && path.metadata().ok()?.dev() == device).then_some(path)
 }
 
-/// The bytes by which `file` may grow. For root, the reserved blocks count as free, but only on ext4: Btrfs reports unusable blocks in the same way.
+/// The bytes by which `file` may grow. For root, the reserved blocks count as free, but only on ext4: Btrfs
+/// reports unusable blocks in the same way.
 pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
     let disk = directory_of(file).map_or_else(|| rustix::fs::fstatvfs(file), rustix::fs::statvfs);
@@ -84,7 +90,8 @@ impl SpaceGuard {
     /// The bytes that usually stay free.
     pub const RESERVE: u64 = 16 << 20;
 
-    /// A guard that keeps [`SpaceGuard::RESERVE`] free, or a quarter of the present free space if that is less.
+    /// A guard that keeps [`SpaceGuard::RESERVE`] free, or a quarter of the present free space if that is
+    /// less.
     pub fn new(file: File) -> SpaceGuard {
         let free = room(&file).unwrap_or(0);
         SpaceGuard::leaving(file, Self::RESERVE.min(free / 4))
@@ -100,8 +107,8 @@ impl SpaceGuard {
         &self.file
     }
 
-    /// Fails with [`io::ErrorKind::StorageFull`] if so many more bytes on this disk would certainly reach the reserve. Pass a
-    /// lower bound, never an estimate.
+    /// Fails with [`io::ErrorKind::StorageFull`] if so many more bytes on this disk would certainly reach the
+    /// reserve. Pass a lower bound, never an estimate.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         let needed = self.reserve.saturating_add(if occupies_length(&self.file) { bytes } else { 0 });
         match room(&self.file) {
@@ -121,7 +128,8 @@ impl SpaceGuard {
             if self.credit < bytes && self.unsynced == 0 {
                 return Err(stopped(free, ""));
             } else if self.credit < bytes {
-                // Sync and measure again: until then, the free space may or may not reflect the unsynced bytes.
+                // Sync and measure again: until then, the free space may or may not reflect the unsynced
+                // bytes.
                 self.file.sync_data()?;
                 self.unsynced = 0;
             }

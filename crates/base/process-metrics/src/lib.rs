@@ -1,6 +1,8 @@
-//! Prometheus' standard metrics of the process, read from `/proc`. On a system without `/proc`, most are absent.
+//! Prometheus' standard metrics of the process, read from `/proc`. On a system without `/proc`, most are
+//! absent.
 //!
-//! The feature `process` of the crate `prometheus` is not used, because it lacks the network and memory-limit metrics, and counts CPU time in whole seconds.
+//! The feature `process` of the crate `prometheus` is not used, because it lacks the network and memory-limit
+//! metrics, and counts CPU time in whole seconds.
 #![forbid(unsafe_code)]
 
 use std::fs;

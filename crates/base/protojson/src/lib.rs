@@ -1,15 +1,19 @@
 //! Writes encoded messages as JSON, for the JSON gateway and for `--write-out=json`.
 //!
-//! **Problem.** A list has many small messages. Decoding each one by reflection costs several times as much as writing its text.
+//! **Problem.** A list has many small messages. Decoding each one by reflection costs several times as much
+//! as writing its text.
 //!
-//! **Idea.** The encoding and the JSON have the same fields in the same order. So one pass copies each field from the one to the
-//! other, and allocates nothing. A table made from `proto/` has the names and types (`schema`). An [`Object`] accepts its fields in
-//! pieces, so a long message need not be in memory as a whole.
+//! **Idea.** The encoding and the JSON have the same fields in the same order. So one pass copies each field
+//! from the one to the other, and allocates nothing. A table made from `proto/` has the names and types
+//! (`schema`). An [`Object`] accepts its fields in pieces, so a long message need not be in memory as a
+//! whole.
 //!
-//! Fields are written in the order in which they arrive. As all of Cairn's encoders do, the caller must pass them in the order of
-//! their numbers, and repeat only the fields of lists. Unknown fields and default values are left out.
+//! Fields are written in the order in which they arrive. As all of Cairn's encoders do, the caller must pass
+//! them in the order of their numbers, and repeat only the fields of lists. Unknown fields and default values
+//! are left out.
 //!
-//! A test compares the text with that of `prost-reflect`, for generated messages of every type. That library also reads JSON.
+//! A test compares the text with that of `prost-reflect`, for generated messages of every type. That library
+//! also reads JSON.
 #![forbid(unsafe_code)]
 
 mod schema;
@@ -112,7 +116,8 @@ impl Object {
         Ok(())
     }
 
-    /// If the field with this number holds bytes or a message, writes what precedes its value. The caller then writes the value.
+    /// If the field with this number holds bytes or a message, writes what precedes its value. The caller
+    /// then writes the value.
     pub fn begin_field(&mut self, number: u32, out: &mut Vec<u8>) -> Option<Content> {
         let field = self.field(number.into())?;
         let content = match field.kind {

@@ -1,6 +1,7 @@
 //! The fields of all messages in `proto/`.
 //!
-//! The table is built from the plain descriptors, because the pool of `prost-reflect` would need longer to build than a short command runs.
+//! The table is built from the plain descriptors, because the pool of `prost-reflect` would need longer to
+//! build than a short command runs.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,7 +12,8 @@ use prost_reflect::prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet,
 };
 
-/// A field that etcd adds only in 3.8, as (message, field). It is never written, because JSON readers, unlike protobuf readers, refuse unknown fields.
+/// A field that etcd adds only in 3.8, as (message, field). It is never written, because JSON readers, unlike
+/// protobuf readers, refuse unknown fields.
 const LATER: (&str, &str) = ("etcdserverpb.ResponseHeader", "leader_id");
 
 /// The fields that `--hex` applies to.

@@ -1,6 +1,7 @@
 //! Parses the times that operators type, and prints them with date and zone.
 //!
-//! Every command that accepts a time uses [`parse`], and echoes the result, so that a misunderstanding is visible before it does harm.
+//! Every command that accepts a time uses [`parse`], and echoes the result, so that a misunderstanding is
+//! visible before it does harm.
 //!
 //! | text | meaning |
 //! |---|---|
@@ -11,8 +12,8 @@
 //! | `today`, `yesterday`, `2026-12-20` | midnight at the start of that day |
 //! | a day or a time followed by `Z`, `UTC`, `GMT`, `+01:00`, `+0100` or `UTC+1` | in that zone, instead of the machine's |
 //!
-//! A text with two meanings is refused: the hour that repeats when daylight saving time ends, zone names such as `CST`, months, and
-//! dates such as `01/02/2026`.
+//! A text with two meanings is refused: the hour that repeats when daylight saving time ends, zone names such
+//! as `CST`, months, and dates such as `01/02/2026`.
 #![forbid(unsafe_code)]
 
 mod calendar;
@@ -29,7 +30,8 @@ use calendar::{Day, Written};
 
 const DAY: i64 = 86_400;
 
-/// A point in time, and the zone in which it was typed. It prints as `2026-12-20 14:05:00 +01:00`, which [`parse`] accepts.
+/// A point in time, and the zone in which it was typed. It prints as `2026-12-20 14:05:00 +01:00`, which
+/// [`parse`] accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time {
     /// Whole seconds since 1970.
@@ -126,7 +128,8 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
     }
 }
 
-/// The instants at which the clocks of a zone show `shown`, the earliest first: one, or none or two when the offset changes.
+/// The instants at which the clocks of a zone show `shown`, the earliest first: one, or none or two when the
+/// offset changes.
 fn instants(shown: NaiveDateTime, zone: Zone<'_>, is_relative: bool) -> Vec<Time> {
     let as_utc = shown.and_utc().timestamp();
     let nanos = shown.and_utc().timestamp_subsec_nanos();

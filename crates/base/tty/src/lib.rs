@@ -1,12 +1,16 @@
 //! Keeps the text of users from acting on a terminal or in a shell.
 //!
-//! **Problem.** Any client that may write a key, or name a member, chooses bytes that an operator's command prints. A terminal interprets some of these bytes, and a shell interprets others when the operator pastes a printed command.
+//! **Problem.** Any client that may write a key, or name a member, chooses bytes that an operator's command
+//! prints. A terminal interprets some of these bytes, and a shell interprets others when the operator pastes
+//! a printed command.
 //!
-//! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a terminal. So a command need
-//! not know which parts of a message are untrusted. Every variable word of a printed command comes from [`shell::word`].
+//! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a
+//! terminal. So a command need not know which parts of a message are untrusted. Every variable word of a
+//! printed command comes from [`shell::word`].
 //!
-//! Cairn's own colours and cursor movements are made here, around escaped text. `crates/cairn/tests/printing.rs` checks that no other
-//! crate prints directly, or has escape sequences or shell quoting of its own.
+//! Cairn's own colours and cursor movements are made here, around escaped text.
+//! `crates/cairn/tests/printing.rs` checks that no other crate prints directly, or has escape sequences or
+//! shell quoting of its own.
 #![forbid(unsafe_code)]
 
 pub mod shell;
@@ -48,7 +52,8 @@ pub fn painted(colour: &str, text: &str) -> String {
     format!("\x1b[{colour}m{}\x1b[0m", printable(text.as_bytes()))
 }
 
-/// As [`std::eprint`], through [`stderr`]. It ignores errors, because a lost message must not abort a command.
+/// As [`std::eprint`], through [`stderr`]. It ignores errors, because a lost message must not abort a
+/// command.
 #[macro_export]
 macro_rules! eprint {
     ($($format:tt)+) => {{

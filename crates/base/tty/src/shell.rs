@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-/// Quotes bytes as one word of a command that is printed to be pasted. The word has no characters that a terminal acts on.
+/// Quotes bytes as one word of a command that is printed to be pasted. The word has no characters that a
+/// terminal acts on.
 pub fn word(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if crate::one_line(text) == text => portable(text),
@@ -25,7 +26,8 @@ pub fn path(path: &Path) -> String {
     word(path.as_os_str().as_encoded_bytes())
 }
 
-/// Quotes a word for a script or a file, whose shell may not support `$'…'`. The result keeps control characters, so it is not safe to print.
+/// Quotes a word for a script or a file, whose shell may not support `$'…'`. The result keeps control
+/// characters, so it is not safe to print.
 pub fn portable(text: &str) -> String {
     // zsh expands `=name` to the path of a program.
     let needs_quotes = text.is_empty() || text.starts_with('=') || !text.as_bytes().iter().all(is_plain);

@@ -10,7 +10,8 @@ use crate::printable;
 
 static PASSES_BYTES: AtomicBool = AtomicBool::new(false);
 
-/// Makes the streams that this process opens from now on pass all bytes to terminals too, as etcd's programs do.
+/// Makes the streams that this process opens from now on pass all bytes to terminals too, as etcd's programs
+/// do.
 pub fn pass_bytes() {
     PASSES_BYTES.store(true, Relaxed);
 }
@@ -56,7 +57,8 @@ impl<T: Write + AsFd> Stream<T> {
         self.is_screen() && std::env::var_os("NO_COLOR").is_none()
     }
 
-    /// Turns escaping off. Use it only for text whose parts are all [`printable`] or [`painted`](crate::painted).
+    /// Turns escaping off. Use it only for text whose parts are all [`printable`] or
+    /// [`painted`](crate::painted).
     #[must_use]
     pub fn unescaped(self) -> Self {
         Stream { escapes: false, ..self }
@@ -69,7 +71,8 @@ impl<T: Write + AsFd> Stream<T> {
         let _ = self.control(&format!("{label} {message}\n"));
     }
 
-    /// Replaces the last line of a terminal. An empty text erases the line. Errors are ignored, and a pipe gets nothing.
+    /// Replaces the last line of a terminal. An empty text erases the line. Errors are ignored, and a pipe
+    /// gets nothing.
     pub fn progress(&mut self, text: &str) {
         if self.is_terminal {
             let erase = if self.is_screen() { "\x1b[K" } else { "" };
@@ -85,7 +88,8 @@ impl<T: Write + AsFd> Stream<T> {
         self.control("\x1b[2J")
     }
 
-    /// Replaces the screen's contents without flicker: moves the cursor home, overwrites each line, and erases whatever is left.
+    /// Replaces the screen's contents without flicker: moves the cursor home, overwrites each line, and
+    /// erases whatever is left.
     ///
     /// # Errors
     /// The stream is closed.

@@ -1,11 +1,14 @@
-//! The access log (`--access-log`): one JSON object per line, in an output that is separate from the server log.
+//! The access log (`--access-log`): one JSON object per line, in an output that is separate from the server
+//! log.
 //!
 //! ```text
 //! {"ts":"2026-12-22T14:05:00.123456Z","method":"/etcdserverpb.KV/Put","op":"put","key":"/a","revision":7,"code":"OK",
 //!  "remote":"10.0.0.7:41522","user-agent":"grpc-go/1.71.1","user":"ann","duration":"1.2ms"}
 //! ```
 //!
-//! Fields have the names that etcd's log uses, where it has them. A request with one operation has that operation's fields at the top level, and a request with several has a list. Operations that do not fit into one line continue in further lines, so none is omitted.
+//! Fields have the names that etcd's log uses, where it has them. A request with one operation has that
+//! operation's fields at the top level, and a request with several has a list. Operations that do not fit
+//! into one line continue in further lines, so none is omitted.
 //!
 //! | Field | Contains |
 //! |---|---|
@@ -16,7 +19,8 @@
 //! | `lease` | the lease that was granted or revoked; the leader logs an expiry with the method `lease-expired` |
 //! | `request` | a request that neither reads nor writes keys, such as `auth_user_add:<name:ann>` |
 //!
-//! A line that cannot be written is dropped and counted, and the server log reports that at most once a minute.
+//! A line that cannot be written is dropped and counted, and the server log reports that at most once a
+//! minute.
 
 use std::fmt::{Display, Write as _};
 use std::fs::{File, OpenOptions};
@@ -122,7 +126,8 @@ impl Object {
         }
     }
 
-    /// Adds a key as text, truncated after [`KEY_BYTES`]. A shorter key that is not UTF-8 is encoded in base64, and the field's name gets the suffix `-base64`.
+    /// Adds a key as text, truncated after [`KEY_BYTES`]. A shorter key that is not UTF-8 is encoded in
+    /// base64, and the field's name gets the suffix `-base64`.
     fn key(&mut self, name: &str, key: &[u8]) {
         let shown = &key[..key.len().min(KEY_BYTES)];
         match std::str::from_utf8(shown) {
@@ -132,7 +137,8 @@ impl Object {
         }
     }
 
-    /// Adds the fields of an operation. Its revision is omitted if it equals `entry_revision`, which the line already has.
+    /// Adds the fields of an operation. Its revision is omitted if it equals `entry_revision`, which the line
+    /// already has.
     fn operation(&mut self, operation: &KeyOperation, entry_revision: i64) {
         let KeyOperation { kind, key, range_end, deleted, revision, .. } = operation;
         self.text(
@@ -232,7 +238,8 @@ impl Loss {
 
 /// Where lines go.
 enum Target {
-    /// A regular file, which `logrotate` may rename and replace. `is_detached` is set while `path` cannot be opened.
+    /// A regular file, which `logrotate` may rename and replace. `is_detached` is set while `path` cannot be
+    /// opened.
     File { path: PathBuf, file: File, is_detached: bool },
     /// An output that is not rotated: a standard stream, the journal, a pipe or a device.
     Stream(Box<dyn Write + Send>),
@@ -256,9 +263,9 @@ impl Target {
 
     /// Reopens the path if it no longer refers to the open file. If that fails, the old file stays in use.
     ///
-    /// `logrotate` with `create` renames the file and then creates its successor, and moves aside a file that appeared in
-    /// between. So a missing file is created here only after `wait`. Lines queue meanwhile, because the renamed file may be
-    /// about to be compressed.
+    /// `logrotate` with `create` renames the file and then creates its successor, and moves aside a file that
+    /// appeared in between. So a missing file is created here only after `wait`. Lines queue meanwhile,
+    /// because the renamed file may be about to be compressed.
     fn follow_name(&mut self, wait: Duration) {
         let Self::File { path, file, is_detached } = self else { return };
         let id = |metadata: io::Result<std::fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
@@ -279,7 +286,8 @@ impl Target {
         }
     }
 
-    /// Writes lines. Returns the bytes that were written, and the error if that is not all. A partly written line is truncated from the file again.
+    /// Writes lines. Returns the bytes that were written, and the error if that is not all. A partly written
+    /// line is truncated from the file again.
     fn write(&mut self, lines: &[u8]) -> (usize, io::Result<()>) {
         let mut written = 0;
         while written < lines.len() {
@@ -311,7 +319,8 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(MODE).open(path)
 }
 
-/// Writes lines, and counts how many were written and dropped. It never returns an error, because the queue's thread could not handle one.
+/// Writes lines, and counts how many were written and dropped. It never returns an error, because the queue's
+/// thread could not handle one.
 struct Writer {
     target: Target,
     loss: Arc<Loss>,

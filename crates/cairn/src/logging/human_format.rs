@@ -1,11 +1,13 @@
-//! The human-readable log format for a terminal: the time of day, the message, and as many fields as fit on one line.
+//! The human-readable log format for a terminal: the time of day, the message, and as many fields as fit on
+//! one line.
 //!
 //! ```text
 //! 14:05:03 info  raft leadership changed  term=2 leading=true
 //! 14:05:09 warn  the member has no backups  advice="name a folder with --backup-url"
 //! ```
 //!
-//! Warnings and errors are never truncated. Control characters are escaped, so that a logged value cannot control the terminal. The few colours are plain ANSI codes.
+//! Warnings and errors are never truncated. Control characters are escaped, so that a logged value cannot
+//! control the terminal. The few colours are plain ANSI codes.
 
 use std::time::SystemTime;
 

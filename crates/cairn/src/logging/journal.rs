@@ -1,8 +1,11 @@
 //! Writes the log to systemd's journal, in its native protocol: one datagram for each line.
 //!
-//! As with etcd, the journal's `MESSAGE` is the whole line. The line's level becomes `PRIORITY`, and the crate that logged it becomes `PACKAGE`. A line that exceeds the socket's buffer is passed as a sealed memory file (memfd). Lines that the journal does not accept go to stderr.
+//! As with etcd, the journal's `MESSAGE` is the whole line. The line's level becomes `PRIORITY`, and the
+//! crate that logged it becomes `PACKAGE`. A line that exceeds the socket's buffer is passed as a sealed
+//! memory file (memfd). Lines that the journal does not accept go to stderr.
 //!
-//! No library is used: `tracing-journald` formats messages differently, and `libsystemd` has a dozen dependencies and a fixed socket path, which tests cannot replace.
+//! No library is used: `tracing-journald` formats messages differently, and `libsystemd` has a dozen
+//! dependencies and a fixed socket path, which tests cannot replace.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
@@ -48,7 +51,8 @@ impl Journal {
             ("SYSLOG_IDENTIFIER", &self.name),
             ("MESSAGE", line),
         ] {
-            // The protocol's length-prefixed format, which is needed for values with line breaks and works for all values.
+            // The protocol's length-prefixed format, which is needed for values with line breaks and works
+            // for all values.
             entry.extend_from_slice(field.as_bytes());
             entry.push(b'\n');
             entry.extend_from_slice(&(value.len() as u64).to_le_bytes());

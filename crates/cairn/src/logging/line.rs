@@ -60,7 +60,8 @@ impl Line {
         message.clone_into(&mut self.message);
     }
 
-    /// Adds a text field. A field named `message` sets the line's message, since `tracing` passes the message under that name.
+    /// Adds a text field. A field named `message` sets the line's message, since `tracing` passes the message
+    /// under that name.
     pub(super) fn text(&mut self, name: &str, value: &str) {
         if name == "message" {
             self.message(value);
@@ -130,13 +131,15 @@ pub(super) fn json(text: &str) -> String {
     quoted.chars().map(escaped).collect()
 }
 
-/// Characters that JSON allows unescaped, but that control a terminal, break a line or reverse the direction of text.
+/// Characters that JSON allows unescaped, but that control a terminal, break a line or reverse the direction
+/// of text.
 fn is_unsafe(char: char) -> bool {
     matches!(char, '\u{7f}'..='\u{9f}' | '\u{61c}' | '\u{200e}' | '\u{200f}')
         || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Shortens a source path: `crates/member/server/src/run.rs` becomes `server/run.rs`. Paths of dependencies are cut to their last two parts, as zap does.
+/// Shortens a source path: `crates/member/server/src/run.rs` becomes `server/run.rs`. Paths of dependencies
+/// are cut to their last two parts, as zap does.
 fn short(file: &str) -> String {
     let parts: Vec<&str> = file.split(['/', '\\']).collect();
     let own = parts.iter().rposition(|part| *part == "crates").map(|at| &parts[at + 1..]);
@@ -146,7 +149,8 @@ fn short(file: &str) -> String {
     kept[if own.is_some() { 0 } else { kept.len().saturating_sub(2) }..].join("/")
 }
 
-/// Formats a time in UTC with microseconds: `2026-11-20T05:46:02.123456Z`. A time that is out of range becomes the start of 1970.
+/// Formats a time in UTC with microseconds: `2026-11-20T05:46:02.123456Z`. A time that is out of range
+/// becomes the start of 1970.
 pub(super) fn timestamp(at: SystemTime) -> String {
     let since = at.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let second = i64::try_from(since.as_secs()).ok();

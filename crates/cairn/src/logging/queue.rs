@@ -1,6 +1,8 @@
 //! The queue between the threads that log and the thread that writes.
 //!
-//! Logging never blocks, because a server must not stop when its log is not read. If the outputs are slow, the queue grows up to a limit in bytes. Further lines are dropped, and their number is logged with the next write. [`Queue::drain`] writes the remaining lines before the process exits.
+//! Logging never blocks, because a server must not stop when its log is not read. If the outputs are slow,
+//! the queue grows up to a limit in bytes. Further lines are dropped, and their number is logged with the
+//! next write. [`Queue::drain`] writes the remaining lines before the process exits.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -35,7 +37,8 @@ struct State {
 }
 
 impl Queue {
-    /// Starts the thread that writes all lines to all outputs. `limit` is the queue's size in bytes. `dropped` receives the number of dropped lines, and returns the text that reports them.
+    /// Starts the thread that writes all lines to all outputs. `limit` is the queue's size in bytes.
+    /// `dropped` receives the number of dropped lines, and returns the text that reports them.
     pub(crate) fn start(
         outputs: Vec<Box<dyn Write + Send>>,
         limit: usize,

@@ -2,11 +2,11 @@
 //!
 //! Old files are named as etcd names them, for programs that collect them: `etcd.log` is renamed to
 //! `etcd-2026-11-20T05-46-02.123.log`, with the time of the rotation, and compressed to
-//! `etcd-2026-11-20T05-46-02.123.log.gz`. A separate thread removes and compresses old files, at the start and after
-//! each rotation.
+//! `etcd-2026-11-20T05-46-02.123.log.gz`. A separate thread removes and compresses old files, at the start
+//! and after each rotation.
 //!
-//! Errors of the log cannot be logged. If a rotation fails, the file grows, and the next line retries. The thread
-//! repeats a failed removal or compression at its next run.
+//! Errors of the log cannot be logged. If a rotation fails, the file grows, and the next line retries. The
+//! thread repeats a failed removal or compression at its next run.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};

@@ -1,6 +1,9 @@
-//! Remembers what the process is waiting for before it serves. `/readyz`, `cairn status` and `systemctl status` report it.
+//! Remembers what the process is waiting for before it serves. `/readyz`, `cairn status` and
+//! `systemctl status` report it.
 //!
-//! The reason is the last log event whose message begins with `waiting`, with the event's field `reason` or `error`. Events count regardless of `--log-level`. So code that logs a wait need not report it in any other way.
+//! The reason is the last log event whose message begins with `waiting`, with the event's field `reason` or
+//! `error`. Events count regardless of `--log-level`. So code that logs a wait need not report it in any
+//! other way.
 
 use std::fmt::Debug;
 use std::sync::{Mutex, PoisonError};
@@ -25,7 +28,8 @@ pub(super) fn observe(event: &Event<'_>) {
     }
 }
 
-/// Collects the text of an event, if the event reports a wait. This relies on `tracing` visiting the message before the other fields.
+/// Collects the text of an event, if the event reports a wait. This relies on `tracing` visiting the message
+/// before the other fields.
 struct Wait(Option<String>);
 
 impl Visit for Wait {

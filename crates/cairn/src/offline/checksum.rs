@@ -1,4 +1,5 @@
-//! Verifies the SHA-256 at the end of a snapshot file on a separate thread, while the caller reads the same file.
+//! Verifies the SHA-256 at the end of a snapshot file on a separate thread, while the caller reads the same
+//! file.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -13,7 +14,8 @@ use super::error::Error;
 /// The bytes of one read.
 const STEP: usize = 128 << 10;
 
-/// Runs `work` like [`check_during`], but also accepts a database without a checksum. Such a file is recognized by its length, which is a whole number of pages.
+/// Runs `work` like [`check_during`], but also accepts a database without a checksum. Such a file is
+/// recognized by its length, which is a whole number of pages.
 pub(super) fn check_if_present<T>(
     path: &Path,
     mut file: &File,
@@ -47,7 +49,8 @@ pub(super) fn check_during<T>(
     })
 }
 
-/// Returns the digest that is stored after the first `size` bytes, and the computed digest of those bytes. Only positioned reads are used, because the caller's thread uses the file's offset.
+/// Returns the digest that is stored after the first `size` bytes, and the computed digest of those bytes.
+/// Only positioned reads are used, because the caller's thread uses the file's offset.
 fn digests(file: &File, size: u64) -> io::Result<[[u8; LENGTH]; 2]> {
     let mut stored = [0; LENGTH];
     let mut found = Digest::default();

@@ -7,10 +7,12 @@ use backend::{Backend, Storage};
 use super::error::Error;
 use super::stopped;
 
-/// Rewrites the store without a rate limit, since no client uses it. Returns its size before and after, in bytes. `progress` receives the bytes that are done, and the total.
+/// Rewrites the store without a rate limit, since no client uses it. Returns its size before and after, in
+/// bytes. `progress` receives the bytes that are done, and the total.
 ///
 /// # Errors
-/// The directory has no member of Cairn, the member is running or damaged, or the disk has no room for the copy. The store is then unchanged.
+/// The directory has no member of Cairn, the member is running or damaged, or the disk has no room for the
+/// copy. The store is then unchanged.
 pub fn defragment(
     data_dir: &Path,
     compresses: bool,
@@ -21,7 +23,8 @@ pub fn defragment(
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
-    // `None` keeps no disk space in reserve: defragmenting is the remedy for a full disk, and root may use the file system's reserved blocks.
+    // `None` keeps no disk space in reserve: defragmenting is the remedy for a full disk, and root may use
+    // the file system's reserved blocks.
     backend
         .file()
         .defragment_with_progress(None, |rows, of| progress(done(rows, of), before))

@@ -1,6 +1,7 @@
 //! `cairn hashkv`: computes from a file the hash of the key history that the RPC `HashKV` returns.
 //!
-//! A bbolt database is hashed in place, by the rules of [`Store::hash_kv`]. That function needs a store with its index, so the rules are implemented again here, and a test compares the two.
+//! A bbolt database is hashed in place, by the rules of [`Store::hash_kv`]. That function needs a store with
+//! its index, so the rules are implemented again here, and a test compares the two.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,8 +18,8 @@ use super::error::Error;
 use super::rows::{self, LiveKeys};
 use super::{checksum, kind};
 
-/// Hashes the history in a bbolt database, or in the `cairn.redb` of a stopped member, up to `revision`; 0 for the
-/// latest. If the history was compacted, this uses memory for all keys.
+/// Hashes the history in a bbolt database, or in the `cairn.redb` of a stopped member, up to `revision`; 0
+/// for the latest. If the history was compacted, this uses memory for all keys.
 ///
 /// # Errors
 /// The file cannot be read or fails its SHA-256, or the revision is compacted or in the future.
@@ -73,9 +74,11 @@ fn compact_revision(reader: &mut Reader<impl Read + Seek>) -> Result<i64, Error>
     mvcc::compact_revision(|name| Ok(meta.get(name).cloned())).map_err(Error::Read)
 }
 
-/// Selects which rows at or below `compact_revision` are hashed. Returns [`HashKv::is_ambiguous`], and the revisions of those rows in ascending order.
+/// Selects which rows at or below `compact_revision` are hashed. Returns [`HashKv::is_ambiguous`], and the
+/// revisions of those rows in ascending order.
 ///
-/// They are the current rows of the keys that exist at revision `last`. If no key exists then, they are the rows that the compaction has kept.
+/// They are the current rows of the keys that exist at revision `last`. If no key exists then, they are the
+/// rows that the compaction has kept.
 fn kept(
     reader: &mut Reader<impl Read + Seek>,
     last: i64,
@@ -114,7 +117,8 @@ mod tests {
 
     use super::*;
 
-    /// A few keys are written and deleted. A compaction may be scheduled or finished, and a restore may have raised the revision.
+    /// A few keys are written and deleted. A compaction may be scheduled or finished, and a restore may have
+    /// raised the revision.
     fn database(random: &mut Random) -> (Vec<u8>, i64) {
         let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).unwrap();
         let mut live = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Recognizes files that are passed as a snapshot but are something else, such as an archive, so that the error can name the remedy.
+//! Recognizes files that are passed as a snapshot but are something else, such as an archive, so that the
+//! error can name the remedy.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -41,7 +42,8 @@ pub(crate) fn is_cairn_database(file: &File) -> bool {
     file.read_exact_at(&mut start, 0).is_ok() && start == *b"redb"
 }
 
-/// Rejects a file that is certainly not a bbolt database. A file of an unknown kind is accepted, and fails later when it is parsed.
+/// Rejects a file that is certainly not a bbolt database. A file of an unknown kind is accepted, and fails
+/// later when it is parsed.
 pub(crate) fn check(path: &Path, mut file: &File) -> Result<(), Error> {
     let mut start = Vec::new();
     let read = file.take(START).read_to_end(&mut start).and_then(|_| file.rewind());

@@ -1,4 +1,5 @@
-//! `--restore-if-empty`: restores the state that [`backup::Store::unattended`] chooses, within a starting process.
+//! `--restore-if-empty`: restores the state that [`backup::Store::unattended`] chooses, within a starting
+//! process.
 
 use backup::{Store, described};
 use ctl::Failure;
@@ -6,7 +7,8 @@ use server::{Compression, Config, EmptyMachine};
 
 use super::{Restore, RestoreScratch};
 
-/// Restores the newest state as a cluster whose only member is this one. Returns false if there are no backups.
+/// Restores the newest state as a cluster whose only member is this one. Returns false if there are no
+/// backups.
 ///
 /// # Errors
 /// Nothing was restored, for the given reason. The caller retries.

@@ -1,12 +1,15 @@
 //! Creates a member from a backup.
 //!
 //! 1. Checks the arguments. Another thread checks the file's SHA-256 during the next two steps.
-//! 2. Writes the store beside the destination: see [`apply::restore`]. A store that was rebuilt from scheduled backups is only moved.
-//! 3. Opens the store as a start would, so that nothing is restored that cannot be served. If a replay of backups has built the key index, that index is reused.
+//! 2. Writes the store beside the destination: see [`apply::restore`]. A store that was rebuilt from
+//!    scheduled backups is only moved.
+//! 3. Opens the store as a start would, so that nothing is restored that cannot be served. If a replay of
+//!    backups has built the key index, that index is reused.
 //! 4. Writes the member's identity and its WAL: see [`migrate::write_restored`].
 //! 5. Moves the member into place: see [`datadir::Restoring`].
 //!
-//! An error before the last step leaves nothing behind. A signal empties the working directories, but leaves them in place as evidence of the unfinished restore, so that no empty member starts at the destination.
+//! An error before the last step leaves nothing behind. A signal empties the working directories, but leaves
+//! them in place as evidence of the unfinished restore, so that no empty member starts at the destination.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,7 +63,8 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Builds the member's store from scheduled backups, in `scratch`. The caller then calls [`Restore::continue_from`] and [`restore`].
+    /// Builds the member's store from scheduled backups, in `scratch`. The caller then calls
+    /// [`Restore::continue_from`] and [`restore`].
     pub(crate) async fn rebuild(
         &mut self,
         archive: &Archive,
@@ -84,7 +88,8 @@ impl Restore {
         backend::Options { compresses: self.compresses, ..backend::Options::sequential() }
     }
 
-    /// Records which state of the scheduled backups is restored, so that the new member's revisions and terms exceed those that clients have seen.
+    /// Records which state of the scheduled backups is restored, so that the new member's revisions and terms
+    /// exceed those that clients have seen.
     pub(crate) fn continue_from(&mut self, found: &RestorePoint, bump: u64) {
         let Moment { index, revision, .. } = found.moment;
         self.bump = Some(bump).filter(|bump| *bump > 0);
@@ -114,8 +119,9 @@ impl RestoreScratch {
     }
 }
 
-/// How far the term of a restored member is above `after_term`, which allows for elections that reached no backup. A restore keeps the
-/// cluster ID, and clients such as Patroni reject a lower term than they have seen under that ID.
+/// How far the term of a restored member is above `after_term`, which allows for elections that reached no
+/// backup. A restore keeps the cluster ID, and clients such as Patroni reject a lower term than they have
+/// seen under that ID.
 const TERM_GAP: u64 = 1_000;
 
 /// A restored member.
@@ -127,7 +133,8 @@ pub struct Restored {
     pub cluster_id: u64,
     /// The current revision.
     pub revision: i64,
-    /// If the source was a `cairn.redb`, the revision that it reaches. Its member may have acknowledged later ones.
+    /// If the source was a `cairn.redb`, the revision that it reaches. Its member may have acknowledged later
+    /// ones.
     pub rescued_revision: Option<i64>,
 }
 
@@ -221,7 +228,8 @@ fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restore
     Ok(Restored { rescued_revision: Some(rescued.revision), ..restore(&options, progress)? })
 }
 
-/// Moves aside the files that a failed first start has left. They are not deleted, since a valuable database that cannot be opened looks the same.
+/// Moves aside the files that a failed first start has left. They are not deleted, since a valuable database
+/// that cannot be opened looks the same.
 pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
     if !dir.member().exists() {
         return Ok(());
@@ -261,7 +269,8 @@ pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether a member can be restored into `dir`: it does not exist, or it contains only Cairn's leftover working files and a directory that leads to `wal`. `wal` is the resolved path of a separate WAL directory.
+/// Whether a member can be restored into `dir`: it does not exist, or it contains only Cairn's leftover
+/// working files and a directory that leads to `wal`. `wal` is the resolved path of a separate WAL directory.
 fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
     match dir.read_dir() {
         Ok(mut entries) => entries.all(|entry| {

@@ -25,7 +25,8 @@ pub struct Status {
     pub version: String,
 }
 
-/// Reads the whole file, and holds all keys in memory. Unlike etcdutl, this verifies the SHA-256 at the end of the file, if there is one.
+/// Reads the whole file, and holds all keys in memory. Unlike etcdutl, this verifies the SHA-256 at the end
+/// of the file, if there is one.
 ///
 /// # Errors
 /// The file is not a database, is damaged, or has invalid rows.

@@ -6,8 +6,8 @@ use datadir::DataDir;
 
 use super::error::Error;
 
-/// Locks the member in a data directory. Returns the path of its store, and the lock that keeps the member from
-/// starting.
+/// Locks the member in a data directory. Returns the path of its store, and the lock that keeps the member
+/// from starting.
 ///
 /// # Errors
 /// The directory has no member of Cairn, or the member is running.

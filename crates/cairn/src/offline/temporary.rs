@@ -7,7 +7,9 @@ use rustix::fs::{Access, access};
 
 use super::error::Error;
 
-/// Chooses the directory for all temporary files, unless `TMPDIR` is set. It is the first writable one of `/tmp`, the working directory and `/dev/shm`. In a read-only container, the working directory is the image's volume, and `/dev/shm` is small but always exists.
+/// Chooses the directory for all temporary files, unless `TMPDIR` is set. It is the first writable one of
+/// `/tmp`, the working directory and `/dev/shm`. In a read-only container, the working directory is the
+/// image's volume, and `/dev/shm` is small but always exists.
 pub(crate) fn choose() {
     let is_writable = |dir: &&str| access(*dir, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     if std::env::var_os("TMPDIR").is_none()

@@ -241,7 +241,8 @@ async fn save_to(choice: &Choice, scratch: &Path, file: &Path) -> Result<Restore
     Ok(choice.report_caveats(found))
 }
 
-/// Returns a callback that shows the progress of a replay. The progress line is erased when the callback is dropped.
+/// Returns a callback that shows the progress of a replay. The progress line is erased when the callback is
+/// dropped.
 fn progress() -> impl FnMut(&str, u64, u64) {
     let mut line = Line::new();
     move |what, done, total| {

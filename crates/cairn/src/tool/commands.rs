@@ -13,7 +13,8 @@ use crate::proxies;
 /// All commands of `cairn`.
 pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(&OWN));
 
-/// Cairn's own commands, without etcdctl's. The binary has these under the name `etcd` too. The shared flags apply only to the commands that work on files; see [`ctl::inherited`].
+/// Cairn's own commands, without etcdctl's. The binary has these under the name `etcd` too. The shared flags
+/// apply only to the commands that work on files; see [`ctl::inherited`].
 pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
     let tables = ctl::CLIENTS
@@ -44,7 +45,8 @@ pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
     }
 });
 
-/// `snapshot status` and `snapshot restore` under the name `etcdctl`, as in etcd 3.5. They accept and ignore the connection flags, which runbooks often pass.
+/// `snapshot status` and `snapshot restore` under the name `etcdctl`, as in etcd 3.5. They accept and ignore
+/// the connection flags, which runbooks often pass.
 pub(super) static ETCDCTL_FILES: LazyLock<Command> = LazyLock::new(|| {
     let shared = ETCDUTL
         .shared
@@ -59,7 +61,8 @@ pub(super) fn connection_flags() -> impl Iterator<Item = &'static Flag> {
     ctl::ETCDCTL.shared.iter().filter(|flag| flag.name != WRITE_OUT.name)
 }
 
-/// The path from the root to each command that `program` can run. The subcommands of `ctl` are omitted, since `ctl` has its own help.
+/// The path from the root to each command that `program` can run. The subcommands of `ctl` are omitted, since
+/// `ctl` has its own help.
 pub(crate) fn paths(program: Program) -> Vec<Vec<&'static Command>> {
     paths_from(if program == Program::Etcd { &OWN } else { &CAIRN })
 }
@@ -238,7 +241,8 @@ static MIGRATE: [Command; 4] = [
 pub(super) const COMPRESSION: Flag =
     text("compression", "compression of the database: none or zstd (default: $ETCD_COMPRESSION)");
 
-/// The flags that both restore commands share: the directories of the new member, and the members of its cluster.
+/// The flags that both restore commands share: the directories of the new member, and the members of its
+/// cluster.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
     text("data-dir", "data directory to create (default: <name>.etcd)"),
     text("wal-dir", "WAL directory, absent or empty (default: in the data directory)"),

@@ -35,7 +35,8 @@ fn script(shell: &str, program: &str, mut command: Command) -> Option<String> {
     String::from_utf8(script).ok()
 }
 
-/// Describes the whole command line of `cairn` for the library clap. Only completion uses the description, since the real parser follows Go's rules.
+/// Describes the whole command line of `cairn` for the library clap. Only completion uses the description,
+/// since the real parser follows Go's rules.
 fn command() -> Command {
     let flags = FLAGS.iter().filter(|flag| flag.name != "help" && !flag.is_gone()).map(arg);
     let shell = Arg::new("shell").value_parser(SHELLS);
@@ -96,8 +97,9 @@ mod tests {
         }
     }
 
-    /// Commands that read, that only create what does not exist, or that work on a throwaway cluster. `defrag` and `tenant` keep all data, and
-    /// `migrate export` all old files. `init` keeps the CAs and the settings, and replaces only what it derives from them.
+    /// Commands that read, that only create what does not exist, or that work on a throwaway cluster.
+    /// `defrag` and `tenant` keep all data, and `migrate export` all old files. `init` keeps the CAs and the
+    /// settings, and replaces only what it derives from them.
     const LOSE_NOTHING: &str = "backup get, backup list, backup now, backup retire, backup save, backup verify, check cluster, \
         check linearizability, completion, defrag, dev, diff, du, find, gateway, get, grpc-proxy, hashkv, history, log, man, migrate export, restore, \
         snapshot restore, snapshot status, status, tenant, top, version, export, ls, watch, init, cert list, slow, clients, locks, settings";

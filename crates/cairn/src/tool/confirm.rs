@@ -1,4 +1,5 @@
-//! The confirmation before a command deletes anything: it lists what will be deleted, and prompts if it runs on a terminal.
+//! The confirmation before a command deletes anything: it lists what will be deleted, and prompts if it runs
+//! on a terminal.
 
 use std::io::{self, IsTerminal as _};
 
@@ -8,7 +9,8 @@ use go_compat::flags::{Flag, switch};
 pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
 pub(super) const YES: Flag = switch("yes", "do not ask for confirmation");
 
-/// Prints the names to standard error, and prompts for confirmation. There is no prompt with `--yes` or without a terminal, since a script's arguments already name what it deletes.
+/// Prints the names to standard error, and prompts for confirmation. There is no prompt with `--yes` or
+/// without a terminal, since a script's arguments already name what it deletes.
 ///
 /// # Errors
 /// The operator has not agreed.

@@ -1,4 +1,5 @@
-//! `cairn dev`: runs a throwaway cluster for tests, until the parent process exits. Its subcommands send *controls* to such a cluster, which inject faults or advance its clock.
+//! `cairn dev`: runs a throwaway cluster for tests, until the parent process exits. Its subcommands send
+//! *controls* to such a cluster, which inject faults or advance its clock.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::{logging, open_files};
 /// The environment variable that is used if `--control` is not given.
 const CONTROL_VARIABLE: &str = "CAIRN_DEV_CONTROL";
 
-/// How often this process checks whether its parent has exited, and whether it is in the terminal's foreground.
+/// How often this process checks whether its parent has exited, and whether it is in the terminal's
+/// foreground.
 const POLL: Duration = Duration::from_millis(50);
 
 const CONTROL: Flag =
@@ -120,7 +122,8 @@ fn run(call: &Call) -> Result<String, Failure> {
                 tokio::time::sleep(POLL).await;
             }
         };
-        // Standard input is read only after the ready line is printed, so that line appears even if the input is already closed.
+        // Standard input is read only after the ready line is printed, so that line appears even if the input
+        // is already closed.
         let (close, closed) = oneshot::channel();
         let ready = |line: &str| {
             writeln!(tty::stdout(), "{line}")?;
@@ -142,8 +145,8 @@ fn run(call: &Call) -> Result<String, Failure> {
     })
 }
 
-/// Whether `parent` has adopted this process because the real parent has already died. A process is in the session of the
-/// parent that started it, unless it leads a session of its own.
+/// Whether `parent` has adopted this process because the real parent has already died. A process is in the
+/// session of the parent that started it, unless it leads a session of its own.
 fn is_adoptive(parent: Pid) -> bool {
     let own = getpid();
     let id = own.as_raw_nonzero().get();
@@ -152,15 +155,16 @@ fn is_adoptive(parent: Pid) -> bool {
     is_ours && session(own).zip(session(parent)).is_some_and(|(ours, theirs)| ours != theirs && ours != id)
 }
 
-/// The session ID of a process, from `/proc`. `getsid` is not used, because its wrapper cannot return the ID 0, which many init processes have.
+/// The session ID of a process, from `/proc`. `getsid` is not used, because its wrapper cannot return the ID
+/// 0, which many init processes have.
 fn session(process: Pid) -> Option<i32> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).ok()?;
     // The name is followed by the state, the parent, the process group and the session.
     stat.rsplit_once(") ")?.1.split(' ').nth(3)?.parse().ok()
 }
 
-/// Blocks until standard input is closed. Returns false at once for `/dev/null`, which shells give to background jobs and
-/// which nothing can close.
+/// Blocks until standard input is closed. Returns false at once for `/dev/null`, which shells give to
+/// background jobs and which nothing can close.
 fn wait_for_end_of_input() -> bool {
     let mut stdin = io::stdin();
     let is_device =
@@ -169,7 +173,8 @@ fn wait_for_end_of_input() -> bool {
         return false;
     }
     loop {
-        // Wait while this process is in the background, since reading from the terminal would stop it (SIGTTIN).
+        // Wait while this process is in the background, since reading from the terminal would stop it
+        // (SIGTTIN).
         while rustix::termios::tcgetpgrp(&stdin).is_ok_and(|foreground| foreground != getpgrp()) {
             std::thread::sleep(POLL);
         }

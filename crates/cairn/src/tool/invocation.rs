@@ -1,4 +1,5 @@
-//! Decides from the process's arguments whether it runs the server, a proxy or a command. This module reads no file or variable, and prints nothing.
+//! Decides from the process's arguments whether it runs the server, a proxy or a command. This module reads
+//! no file or variable, and prints nothing.
 
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,8 @@ pub(crate) struct Invocation {
     pub action: Action,
 }
 
-/// What the arguments select. Each list of words has the command's names first, and then its flags and arguments.
+/// What the arguments select. Each list of words has the command's names first, and then its flags and
+/// arguments.
 pub(crate) enum Action {
     /// The server, which gets all arguments.
     Serve,
@@ -55,7 +57,9 @@ fn action(program: Program, line: &[String]) -> Action {
     }
 }
 
-/// Selects the tree for an etcdctl command line. etcdctl 3.5 also had `snapshot status` and `snapshot restore`. They are in a separate tree, so that they appear in no help and make no abbreviation ambiguous.
+/// Selects the tree for an etcdctl command line. etcdctl 3.5 also had `snapshot status` and
+/// `snapshot restore`. They are in a separate tree, so that they appear in no help and make no abbreviation
+/// ambiguous.
 fn etcdctl(line: &[String]) -> Action {
     let runs = |root, line: &[String]| find(root, line).0.last().is_some_and(|last| last.run.is_some());
     match names_first(&ETCDCTL_FILES, line) {

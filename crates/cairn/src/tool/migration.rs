@@ -15,8 +15,8 @@ use super::{member_files, required};
 use crate::logging;
 use crate::offline;
 
-/// etcdutl's `migrate`: checks the target version as etcdutl does, and changes nothing, since all versions use the same
-/// files.
+/// etcdutl's `migrate`: checks the target version as etcdutl does, and changes nothing, since all versions
+/// use the same files.
 pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
     required(call, &["data-dir", "target-version"])?;
     let version = call.flags.text("target-version");
@@ -40,10 +40,12 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
     Ok(String::new())
 }
 
-/// The directories that `--data-dir` and `--wal-dir` name. Fails with a suggestion if the member is in a subdirectory.
+/// The directories that `--data-dir` and `--wal-dir` name. Fails with a suggestion if the member is in a
+/// subdirectory.
 fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     let dirs = member_files(call, call.flags.text("wal-dir"))?;
-    // Debian's package and the container images keep the data in a subdirectory of the well-known path, so operators often pass the parent.
+    // Debian's package and the container images keep the data in a subdirectory of the well-known path, so
+    // operators often pass the parent.
     let mut below = dirs.root().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let has_member = |dir: &DataDir| dir.contents().is_ok_and(|found| found.has_member());
     if !has_member(&dirs)

@@ -1,4 +1,5 @@
-//! `cairn snapshot restore`, and the parts that `cairn restore` shares with it: the flags of the new member, and the instructions for the other members.
+//! `cairn snapshot restore`, and the parts that `cairn restore` shares with it: the flags of the new member,
+//! and the instructions for the other members.
 
 use std::path::{Path, PathBuf};
 
@@ -98,7 +99,9 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
 
 /// The cluster token for a restore of the cluster with the ID `source`.
 ///
-/// The default flags always give the same cluster ID, so all clusters that are restored without flags would share one ID, and one backup folder. Therefore the token gets `source` as a suffix, unless flags are given or the default ID is `source` itself.
+/// The default flags always give the same cluster ID, so all clusters that are restored without flags would
+/// share one ID, and one backup folder. Therefore the token gets `source` as a suffix, unless flags are given
+/// or the default ID is `source` itself.
 pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
     let has_flags = ["initial-cluster", "initial-cluster-token"].iter().any(|flag| call.flags.is_given(flag));
     let ids = server::initial_members(&options.members, &options.token)
@@ -109,11 +112,13 @@ pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
     }
 }
 
-/// The flags of `cairn restore` that are the same for all members. The others name one member, or select the state.
+/// The flags of `cairn restore` that are the same for all members. The others name one member, or select the
+/// state.
 const SHARED_FLAGS: [&str; 6] =
     ["backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token", "compression"];
 
-/// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
+/// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the
+/// restored state.
 pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {
     if options.members.len() == 1 {
         return "the restored cluster has a single member. For a cluster of several members:\n\

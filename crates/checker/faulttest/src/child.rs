@@ -1,6 +1,8 @@
 //! Starts the test's servers so that they cannot outlive `cairn check linearizability`.
 //!
-//! For each server, the command runs its own binary with a hidden flag. That child process requests SIGKILL for when its parent dies, even by SIGKILL, and then replaces itself with the server by `exec`. This needs neither unsafe code nor another program.
+//! For each server, the command runs its own binary with a hidden flag. That child process requests SIGKILL
+//! for when its parent dies, even by SIGKILL, and then replaces itself with the server by `exec`. This needs
+//! neither unsafe code nor another program.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -20,7 +22,8 @@ pub(crate) fn wrap(launch: Launch) -> Result<Launch> {
     Ok(launch.through(&cairn_binary.to_string_lossy(), &["check", "linearizability", &flag, "--"]))
 }
 
-/// If the hidden flag is given, replaces this process with the server whose program and arguments are in `command_line`. Otherwise returns without effect.
+/// If the hidden flag is given, replaces this process with the server whose program and arguments are in
+/// `command_line`. Otherwise returns without effect.
 ///
 /// # Errors
 /// Fails if the server cannot be executed, or if the parent command has already exited.
@@ -34,7 +37,8 @@ pub fn become_server(flags: &Flags, command_line: &[String]) -> Result<()> {
         u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG),
         "the test has already exited, so its server is not started"
     );
-    // The server gets its own process group, so that it does not receive the terminal's Ctrl-C. Its exit would look like a crash.
+    // The server gets its own process group, so that it does not receive the terminal's Ctrl-C. Its exit
+    // would look like a crash.
     let error = command(program.as_ref()).args(arguments).process_group(0).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
 }
@@ -47,7 +51,8 @@ pub(crate) fn signal(process: &Process, signal: Signal) -> Result<()> {
     process.signal(signal)
 }
 
-/// Builds the command for a test server. It omits the environment variables that configure the user's real server, such as its data directory or its backups.
+/// Builds the command for a test server. It omits the environment variables that configure the user's real
+/// server, such as its data directory or its backups.
 pub(crate) fn command(program: &std::path::Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {

@@ -16,7 +16,8 @@ use crate::{Options, child, progress};
 
 /// The heartbeat interval, unless a round trip is longer. It is short, so that elections are frequent.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
-/// Server flags that make snapshots and progress notifications frequent. A server gets each flag that its `--help` lists, with or without the prefix `experimental-`.
+/// Server flags that make snapshots and progress notifications frequent. A server gets each flag that its
+/// `--help` lists, with or without the prefix `experimental-`.
 const TUNING: [(&str, &str); 4] = [
     ("snapshot-count", "100"),
     ("snapshot-catchup-entries", "100"),
@@ -24,7 +25,8 @@ const TUNING: [(&str, &str); 4] = [
     // The strict check would refuse to add a member for five seconds after each fault.
     ("strict-reconfig-check", "false"),
 ];
-/// The number of replicas with `--replicas`. They form a tree with three levels of two, and each replica can use any server of the level above as its source.
+/// The number of replicas with `--replicas`. They form a tree with three levels of two, and each replica can
+/// use any server of the level above as its source.
 const REPLICAS: usize = 6;
 
 /// A binary of etcd or Cairn under test, and the flags to start it with.
@@ -36,7 +38,8 @@ struct ServerBinary {
 }
 
 impl ServerBinary {
-    /// Runs the binary with `--version` and `--help`, to learn its version and the [`TUNING`] flags that it supports.
+    /// Runs the binary with `--version` and `--help`, to learn its version and the [`TUNING`] flags that it
+    /// supports.
     fn examine(path: &Path) -> Result<Self> {
         let run_with = |flag| {
             let output = child::command(path)
@@ -61,7 +64,8 @@ impl ServerBinary {
     }
 }
 
-/// A server's state while the nemesis changes the membership. A server in the state `Regular` must never exit.
+/// A server's state while the nemesis changes the membership. A server in the state `Regular` must never
+/// exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MembershipState {
     /// No membership change or file damage affects the server.
@@ -77,7 +81,9 @@ pub(crate) enum MembershipState {
 }
 
 impl MembershipState {
-    /// Returns the cause that allows a server in this state to exit, or `None` if the exit is unexpected. etcd refuses some starts with a panic, but a Rust panic in the `log` of a removed or joining member is a bug in Cairn.
+    /// Returns the cause that allows a server in this state to exit, or `None` if the exit is unexpected.
+    /// etcd refuses some starts with a panic, but a Rust panic in the `log` of a removed or joining member is
+    /// a bug in Cairn.
     fn allowed_exit_cause(self, log: &[String]) -> Option<&'static str> {
         match self {
             Self::Regular | Self::Retired => None,
@@ -233,7 +239,8 @@ impl Cluster {
         );
     }
 
-    /// Chooses up to `count` of `members` for replacement. The last one that runs each binary is spared, because its removal could raise the cluster version above the version that it supports.
+    /// Chooses up to `count` of `members` for replacement. The last one that runs each binary is spared,
+    /// because its removal could raise the cluster version above the version that it supports.
     pub(crate) fn replaceable(&self, members: Vec<usize>, count: usize) -> Vec<usize> {
         let path = |at: usize| &self.server(members[at]).path;
         let has_same_binary_later =
@@ -241,7 +248,8 @@ impl Cluster {
         (0..members.len()).filter(has_same_binary_later).map(|at| members[at]).take(count).collect()
     }
 
-    /// The number of new Raft log entries after which this member, as the leader, has certainly compacted the first of them away.
+    /// The number of new Raft log entries after which this member, as the leader, has certainly compacted the
+    /// first of them away.
     pub(crate) fn entries_until_compaction(&self, index: usize) -> u64 {
         let setting = |name: &str, default: u64| {
             let words: Vec<&str> = self.server(index).flags.iter().flat_map(|flag| flag.split('=')).collect();
@@ -252,7 +260,8 @@ impl Cluster {
             .saturating_add(setting("-snapshot-count", 10_000).saturating_mul(3))
     }
 
-    /// Starts all servers, and waits until they agree on a leader. A server that completes no reads does not fail the start: the report names it.
+    /// Starts all servers, and waits until they agree on a leader. A server that completes no reads does not
+    /// fail the start: the report names it.
     pub(crate) async fn boot(&self, run: &Run) -> Result<()> {
         self.resume_all()?;
         let deadline = Instant::now() + process_harness::TIMEOUT;
@@ -332,7 +341,8 @@ impl Cluster {
         Ok(std::fs::remove_dir_all(&settings.directory)?)
     }
 
-    /// Finds a server that has exited by itself, and removes its process. Returns its index, exit status and server log.
+    /// Finds a server that has exited by itself, and removes its process. Returns its index, exit status and
+    /// server log.
     fn take_exit(&self) -> Option<(usize, String, Vec<String>)> {
         self.nodes.iter().enumerate().find_map(|(index, node)| {
             let process = node.process.borrow_mut().take_if(|process| process.ended().is_some())?;
@@ -340,7 +350,8 @@ impl Cluster {
         })
     }
 
-    /// Records in the run's journal each server that has exited by itself, as an allowed or an unexpected exit.
+    /// Records in the run's journal each server that has exited by itself, as an allowed or an unexpected
+    /// exit.
     pub(crate) fn record_exits(&self, run: &Run) {
         while let Some((index, status, log)) = self.take_exit() {
             let name = self.name(index);
@@ -356,7 +367,8 @@ impl Cluster {
         }
     }
 
-    /// The first member that reports itself as the leader. During a fault, another member may already have deposed it.
+    /// The first member that reports itself as the leader. During a fault, another member may already have
+    /// deposed it.
     pub(crate) async fn claimed_leader(&self, run: &Run) -> Option<usize> {
         let claim = async |index| loop {
             let status = async { run.connect(index).await?.call(StatusRequest {}).await }.await;
@@ -391,7 +403,8 @@ impl Drop for Cluster {
     }
 }
 
-/// The last lines of a server log. A long stack trace or usage text can follow the cause of the exit, so the excerpt also has the last JSON line and the few lines after it.
+/// The last lines of a server log. A long stack trace or usage text can follow the cause of the exit, so the
+/// excerpt also has the last JSON line and the few lines after it.
 fn excerpt(lines: &[String]) -> String {
     let tail = lines.len().saturating_sub(8);
     let last_json_line = lines.iter().rposition(|line| line.starts_with('{')).unwrap_or(0).min(tail);

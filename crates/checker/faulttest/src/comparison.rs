@@ -1,4 +1,5 @@
-//! Records each member's revision and KV hash, so that `history-checker` can detect diverged members. This happens at the end of a run, and before a deliberately damaged member is replaced.
+//! Records each member's revision and KV hash, so that `history-checker` can detect diverged members. This
+//! happens at the end of a run, and before a deliberately damaged member is replaced.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,10 +13,12 @@ use crate::run::{Connection, LONG_TIMEOUT, Run};
 use crate::worker::OperationError::Failed;
 use crate::worker::{PROCESSES, Worker, done};
 
-/// How often the final comparison is tried. A compaction between two requests makes their hashes incomparable.
+/// How often the final comparison is tried. A compaction between two requests makes their hashes
+/// incomparable.
 const ATTEMPTS: usize = 3;
 
-/// Records the final comparison of all members. If it stays incomplete, adds the reasons to the journal as notes.
+/// Records the final comparison of all members. If it stays incomplete, adds the reasons to the journal as
+/// notes.
 pub(crate) async fn compare(worker: &mut Worker) {
     let run = Rc::clone(&worker.run);
     let mut notes = Vec::new();
@@ -34,7 +37,8 @@ pub(crate) async fn compare(worker: &mut Worker) {
         if let Err(reason) = record_hashes(worker, &alive).await {
             notes.push(format!("The members' KV hashes could not be compared: {reason}."));
         }
-        // With `--endpoints`, the user may have stopped a member for good, so dead members alone cause no retry.
+        // With `--endpoints`, the user may have stopped a member for good, so dead members alone cause no
+        // retry.
         if notes.is_empty() || run.options.is_external && notes.len() == dead.len() {
             break;
         }
@@ -51,7 +55,9 @@ pub(crate) async fn compare_once(run: &Rc<Run>, members: &[usize]) {
     let _ = record_hashes(&mut Worker::new(run, PROCESSES - 2, None), members).await;
 }
 
-/// Writes a marker key. Then records, for each member, `[revision compacted hash]`: the revision at which it has that key, its compacted revision, and its hash at the key's revision. The error says why the hashes cannot be compared.
+/// Writes a marker key. Then records, for each member, `[revision compacted hash]`: the revision at which it
+/// has that key, its compacted revision, and its hash at the key's revision. The error says why the hashes
+/// cannot be compared.
 async fn record_hashes(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let run = Rc::clone(&worker.run);
     let mut marker = Err("no member responds".to_owned());

@@ -1,13 +1,14 @@
-//! `cairn check linearizability`: runs clients against a cluster while it injects faults, and has `history-checker` check the recorded histories.
+//! `cairn check linearizability`: runs clients against a cluster while it injects faults, and has
+//! `history-checker` check the recorded histories.
 //!
-//! [`record`] writes a directory, and [`conclude`] reads nothing else. All clients run on one thread and read one clock,
-//! before they send a request and after they have its response. A busy machine therefore only makes operations look
-//! longer, which can hide a violation but cannot cause one.
+//! [`record`] writes a directory, and [`conclude`] reads nothing else. All clients run on one thread and read
+//! one clock, before they send a request and after they have its response. A busy machine therefore only
+//! makes operations look longer, which can hide a violation but cannot cause one.
 //!
-//! The terms are mostly Jepsen's. The *nemesis* injects the faults. A *workload* is a kind of client, and a *history* is a file
-//! with the operations of its clients. Each workload moves to new keys and a new history every few seconds, which is one *round*.
-//! The *journal* records all else: settings, faults and exits. A *planted* mistake is one that the clients make on purpose, to
-//! show that the check finds it.
+//! The terms are mostly Jepsen's. The *nemesis* injects the faults. A *workload* is a kind of client, and a
+//! *history* is a file with the operations of its clients. Each workload moves to new keys and a new history
+//! every few seconds, which is one *round*. The *journal* records all else: settings, faults and exits. A
+//! *planted* mistake is one that the clients make on purpose, to show that the check finds it.
 //!
 //! | module | contents |
 //! |---|---|
@@ -64,7 +65,8 @@ pub fn conclude(options: &Options) -> anyhow::Result<u8> {
     Ok(verdict as u8)
 }
 
-/// Checks the run in a directory, and writes its HTML report. Returns the summary for the terminal, and the verdict.
+/// Checks the run in a directory, and writes its HTML report. Returns the summary for the terminal, and the
+/// verdict.
 fn conclude_run(options: &Options) -> anyhow::Result<(String, history_checker::HistoryVerdict)> {
     let checked_run = history_checker::check_run(&options.directory, options.workloads.as_deref())
         .map_err(anyhow::Error::msg)?;

@@ -1,8 +1,12 @@
 //! Injects the scheduled faults into the test cluster, and concurrently compacts its history.
 //!
-//! A fault counts only if its effect was observed: a running process got the signal, a link obstructed traffic, or the server confirmed the request. Faults come in groups of one to three, and the next group begins when all servers respond again.
+//! A fault counts only if its effect was observed: a running process got the signal, a link obstructed
+//! traffic, or the server confirmed the request. Faults come in groups of one to three, and the next group
+//! begins when all servers respond again.
 //!
-//! Each fault acts on one [`Layer`]: processes, the network, or the membership. A layer has one fault at a time, and healing it does not affect the other layers. Process and network faults end after a set time, so a membership change can wait for them.
+//! Each fault acts on one [`Layer`]: processes, the network, or the membership. A layer has one fault at a
+//! time, and healing it does not affect the other layers. Process and network faults end after a set time, so
+//! a membership change can wait for them.
 
 mod damage;
 mod membership;
@@ -31,7 +35,8 @@ use crate::{progress, workloads};
 const RECOVERY: Duration = Duration::from_secs(40);
 /// How many writes a partitioned or paused member should miss before the fault is healed.
 const MISSED_WRITES: u64 = 50;
-/// How long [`Fault::Link`] waits for both ends of the cut link to serve again, under a leader that reaches both.
+/// How long [`Fault::Link`] waits for both ends of the cut link to serve again, under a leader that reaches
+/// both.
 const CUT_LINK_RECOVERY: Duration = Duration::from_secs(6);
 /// Roughly how long a membership change needs in addition to the scheduled length of its fault.
 const MEMBERSHIP_CHANGE_TIME: Duration = Duration::from_secs(5);
@@ -67,7 +72,8 @@ impl<'a> Nemesis<'a> {
 
     async fn follow_schedule(&self) -> Result<()> {
         let run = self.run;
-        // With planted serializable reads, a partition comes first: the member that it cuts off is sure to serve stale data.
+        // With planted serializable reads, a partition comes first: the member that it cuts off is sure to
+        // serve stale data.
         let first = run.options.plants("serializable").then_some(Fault::Partition);
         for mut group in groups(&run.options.faults, run.options.seed, first) {
             for scheduled in &mut group {
@@ -76,7 +82,9 @@ impl<'a> Nemesis<'a> {
             }
             let healthy_time = std::mem::take(&mut group[0].delay);
             run.sleep_unless_stopped(healthy_time / 2).await;
-            // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if their history is kept, and the hash of a damaged member is comparable only if all members have the same compacted revision.
+            // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if
+            // their history is kept, and the hash of a damaged member is comparable only if all members have
+            // the same compacted revision.
             let needs_history = |scheduled: &ScheduledFault| {
                 matches!(scheduled.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate)
             };
@@ -87,7 +95,8 @@ impl<'a> Nemesis<'a> {
             if run.is_stopped() {
                 break;
             }
-            // The faults are polled in reverse order, so that even a busy machine starts a later fault that is due before it heals the first.
+            // The faults are polled in reverse order, so that even a busy machine starts a later fault that
+            // is due before it heals the first.
             let injections = group.iter().enumerate().rev();
             let injections = injections.map(|(at, scheduled)| {
                 self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1)
@@ -100,7 +109,9 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Injects, heals and records a fault, and returns its description. Returns `None` if too little of the run is left. `leader` is set only for the first fault of a group, and `is_alone` is true if the group has no other fault.
+    /// Injects, heals and records a fault, and returns its description. Returns `None` if too little of the
+    /// run is left. `leader` is set only for the first fault of a group, and `is_alone` is true if the group
+    /// has no other fault.
     async fn run_fault(
         &self,
         scheduled: ScheduledFault,
@@ -116,7 +127,8 @@ impl<'a> Nemesis<'a> {
         }
         let _layer_lock = self.layers[layer as usize].lock().await;
         if leader.is_none() {
-            // If a fault has only just been healed, the recovery gets a little time to make progress before the next fault hits it.
+            // If a fault has only just been healed, the recovery gets a little time to make progress before
+            // the next fault hits it.
             sleep((scheduled.length / 5).saturating_sub(self.healed.get().elapsed())).await;
             if matches!(fault, Fault::KillLeader | Fault::PauseLeader | Fault::PartitionLeader) {
                 leader = cluster.claimed_leader(run).await;
@@ -191,7 +203,8 @@ impl<'a> Nemesis<'a> {
         );
     }
 
-    /// Waits until all servers respond, and returns the leader. A server that has exited is restarted, at most twice.
+    /// Waits until all servers respond, and returns the leader. A server that has exited is restarted, at
+    /// most twice.
     async fn recover(&self) -> Result<usize> {
         let deadline = Instant::now() + RECOVERY;
         let mut restarts = 0;
@@ -220,7 +233,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Injects a fault, and returns when it is time to heal it. An error is the reason why the fault had no effect.
+    /// Injects a fault, and returns when it is time to heal it. An error is the reason why the fault had no
+    /// effect.
     async fn inject(
         &self,
         scheduled: ScheduledFault,
@@ -253,14 +267,16 @@ impl<'a> Nemesis<'a> {
                 return cluster.kill(run, targets);
             }
             Fault::KillCompact => {
-                // The clients pause, so that the last write is a deletion that is compacted away. The restarted member must then recover its revision although no key has that revision.
+                // The clients pause, so that the last write is a deletion that is compacted away. The
+                // restarted member must then recover its revision although no key has that revision.
                 run.hints.are_clients_paused.set(true);
                 let written = revision(self.call(target, put(&run.key("last"), "")).await?.header);
                 self.compact(target, written, true).await?;
                 sleep(POLL).await;
                 let last = revision(self.call(target, delete(&run.key("last"))).await?.header);
                 workloads::record_revision(run).await;
-                // A compaction that is not physical responds before it removes anything. Little is left to remove, so the kill must follow soon.
+                // A compaction that is not physical responds before it removes anything. Little is left to
+                // remove, so the kill must follow soon.
                 self.compact(target, last, false).await?;
                 sleep(Duration::from_millis(random.below(100))).await;
                 return cluster.kill(run, targets);
@@ -318,7 +334,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Keeps a fault active for its length. If the fault isolates a member, also waits until that member has missed [`MISSED_WRITES`] writes and so has stale data, which takes longer on a busy machine.
+    /// Keeps a fault active for its length. If the fault isolates a member, also waits until that member has
+    /// missed [`MISSED_WRITES`] writes and so has stale data, which takes longer on a busy machine.
     async fn hold(&self, scheduled: ScheduledFault) {
         let writes = &self.run.hints.writes;
         let goal = writes.get() + MISSED_WRITES;
@@ -330,7 +347,8 @@ impl<'a> Nemesis<'a> {
         if isolates_member && self.cluster.members >= 3 {
             let deadline = (self.run.recorder.now() + 2 * self.run.request_timeout())
                 .min(self.run.options.length - REQUEST_TIMEOUT / 2);
-            // While a second fault is active, the other members may have no quorum, so waiting for writes is pointless.
+            // While a second fault is active, the other members may have no quorum, so waiting for writes is
+            // pointless.
             let is_alone = || self.layers.iter().filter(|layer| layer.try_lock().is_err()).count() == 1;
             while writes.get() < goal && is_alone() && self.run.recorder.now() < deadline {
                 sleep(POLL).await;
@@ -347,7 +365,8 @@ impl<'a> Nemesis<'a> {
         result.map_err(|error| anyhow!("{error}"))
     }
 
-    /// Cuts off a follower, and grows the Raft log until the leader has dropped the entries that the follower needs.
+    /// Cuts off a follower, and grows the Raft log until the leader has dropped the entries that the follower
+    /// needs.
     async fn force_snapshot(&self, follower: usize, leader: usize) -> Result<()> {
         self.cluster.links.set_around(follower, self.cluster.size(), Link::Refused);
         let applied =
@@ -367,7 +386,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Compacts about once a second until the run stops: at the revision of a deletion, or shortly before the current revision.
+    /// Compacts about once a second until the run stops: at the revision of a deletion, or shortly before the
+    /// current revision.
     async fn keep_compacting(&self) -> Result<()> {
         let Self { run, cluster, .. } = self;
         let mut random = Random::new(run.options.seed).fork();

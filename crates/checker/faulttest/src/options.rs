@@ -58,7 +58,8 @@ pub static FLAGS: [Flag; 16] = [
         "serializable",
         "use serializable reads, which can be stale, to show that the check finds violations",
     ),
-    // These three flags are for Cairn's own tests. The first two are in `PLANTED`, and `--replicas` sends the clients to replicas.
+    // These three flags are for Cairn's own tests. The first two are in `PLANTED`, and `--replicas` sends the
+    // clients to replicas.
     switch("unguarded", "").hidden(),
     switch("from-now", "").hidden(),
     switch("replicas", "").hidden(),
@@ -68,13 +69,18 @@ pub static FLAGS: [Flag; 16] = [
 /// The flags that configure the cluster which the command starts. They have no effect with `--endpoints`.
 const LOCAL_CLUSTER_FLAGS: [&str; 5] = ["members", "server", "round-trip", "faults", "replicas"];
 
-/// Server flags that are refused, because they could point a test server, and so the faults, at real data or real peers.
+/// Server flags that are refused, because they could point a test server, and so the faults, at real data or
+/// real peers.
 const FORBIDDEN_SERVER_FLAGS: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluster"];
 
-/// The flags that make the clients commit a mistake on purpose, to show that the check finds it. With `serializable`, reads bypass the leader. With `unguarded`, the holder of a lock writes without comparing its fencing token. With `from-now`, a watcher resumes at the current revision instead of after its last event.
+/// The flags that make the clients commit a mistake on purpose, to show that the check finds it. With
+/// `serializable`, reads bypass the leader. With `unguarded`, the holder of a lock writes without comparing
+/// its fencing token. With `from-now`, a watcher resumes at the current revision instead of after its last
+/// event.
 const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
 
-/// The limit of `--round-trip`. It gives an election timeout of 5 s, with which a cluster still recovers within the time that the nemesis allows.
+/// The limit of `--round-trip`. It gives an election timeout of 5 s, with which a cluster still recovers
+/// within the time that the nemesis allows.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// The validated command line: what to record or check.
@@ -82,7 +88,8 @@ const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 pub struct Options {
     /// True with `--history`, which checks a recorded run and starts no new one.
     pub is_recorded: bool,
-    /// True with `--endpoints`, which tests the user's cluster. `ETCDCTL_ENDPOINTS` alone does not count, since it does not show that the user wants this load on that cluster.
+    /// True with `--endpoints`, which tests the user's cluster. `ETCDCTL_ENDPOINTS` alone does not count,
+    /// since it does not show that the user wants this load on that cluster.
     pub is_external: bool,
     /// The cluster ID that the endpoints must report, from `--cluster`.
     pub(crate) cluster_id: Option<u64>,
@@ -216,7 +223,8 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     }
 }
 
-/// The items that a flag names, in the order of `all`. Returns `None` if the flag is absent or has the value `all`.
+/// The items that a flag names, in the order of `all`. Returns `None` if the flag is absent or has the value
+/// `all`.
 fn choose<T: Copy>(flags: &Flags, flag: &str, all: &[(T, &str)]) -> Result<Option<Vec<T>>> {
     if !flags.is_given(flag) || flags.text(flag) == "all" {
         return Ok(None);

@@ -1,4 +1,5 @@
-//! Writes the histories and the journal of a run, as lines of EDN. Buffered lines are appended every second, so memory does not grow, and a killed run leaves all but its last lines.
+//! Writes the histories and the journal of a run, as lines of EDN. Buffered lines are appended every second,
+//! so memory does not grow, and a killed run leaves all but its last lines.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -39,7 +40,8 @@ impl Recorder {
         self.begun.get().elapsed()
     }
 
-    /// Buffers a line for `file`. The line is an EDN map: `kind` is its `:type`, and `rest` has the entries that follow.
+    /// Buffers a line for `file`. The line is an EDN map: `kind` is its `:type`, and `rest` has the entries
+    /// that follow.
     pub(crate) fn add(&self, file: &str, kind: &str, rest: &str) {
         let mut files = self.files.borrow_mut();
         let (index, text) = files.entry(file.to_owned()).or_default();
@@ -53,7 +55,8 @@ impl Recorder {
         self.add(JOURNAL, "info", &format!(":process :nemesis, :f :{function}, :value {value}"));
     }
 
-    /// Records a reason why the run cannot pass. Unless the check finds a violation, the run then has no verdict.
+    /// Records a reason why the run cannot pass. Unless the check finds a violation, the run then has no
+    /// verdict.
     pub(crate) fn mark_undecided(&self, reason: &str) {
         self.journal("doubt", &string(reason));
     }
@@ -77,7 +80,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Writes the journal's last line, with the number of lines of each workload. The checker uses it to detect missing lines.
+    /// Writes the journal's last line, with the number of lines of each workload. The checker uses it to
+    /// detect missing lines.
     pub(crate) fn finish(&self) -> Result<()> {
         let counts = Workload::ALL.map(Workload::name).map(|workload| {
             let files = self.files.borrow();

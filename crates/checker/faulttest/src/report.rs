@@ -62,7 +62,8 @@ pub(crate) fn html(checked_run: &CheckedRun) -> String {
 /// Renders one violation, with a time bar for each operation that proves it.
 fn violation(finding: &Finding) -> String {
     let Finding { rule, witnesses, .. } = finding;
-    // Bars are placed by the rank of their times, not to scale. Only the order matters, and a watch can last a thousand times as long as a write.
+    // Bars are placed by the rank of their times, not to scale. Only the order matters, and a watch can last
+    // a thousand times as long as a write.
     let mut times: Vec<u64> =
         witnesses.iter().flat_map(|witness| [witness.begun, witness.ended.unwrap_or(u64::MAX)]).collect();
     times.sort_unstable();
@@ -125,7 +126,8 @@ fn faults(checked_run: &CheckedRun) -> String {
         if is_scheduled(&fault) {
             return Some(traffic.longest_outage(fault.begun, until, until));
         }
-        // This fault is a compaction. Its outage counts only if no scheduled fault, which would be the likelier cause, was active then or in the second before.
+        // This fault is a compaction. Its outage counts only if no scheduled fault, which would be the
+        // likelier cause, was active then or in the second before.
         let is_alone = scheduled[..next]
             .iter()
             .rev()
@@ -202,7 +204,8 @@ fn bullets(items: &[String]) -> String {
     format!("<ul>{}</ul>", items.iter().map(|item| format!("<li>{}", escape(item))).collect::<String>())
 }
 
-/// Escapes text for use between HTML tags. Quotes need no escaping, because nothing from a history is put into an attribute.
+/// Escapes text for use between HTML tags. Quotes need no escaping, because nothing from a history is put
+/// into an attribute.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }

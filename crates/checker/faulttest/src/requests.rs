@@ -13,7 +13,8 @@ pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The `range_end` that selects all keys with this prefix, which must end with a slash. `0` is the byte after `/`.
+/// The `range_end` that selects all keys with this prefix, which must end with a slash. `0` is the byte after
+/// `/`.
 pub(crate) fn prefix_end(prefix: &str) -> Bytes {
     format!("{}0", prefix.strip_suffix('/').expect("a folder ends with a slash")).into()
 }
@@ -70,7 +71,8 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Parses the number at the start of a value, up to the first space. Anything else becomes -1, which no client writes, so that the checker reports it.
+/// Parses the number at the start of a value, up to the first space. Anything else becomes -1, which no
+/// client writes, so that the checker reports it.
 pub(crate) fn number(text: &[u8]) -> i64 {
     let digits = text.split(|byte| *byte == b' ').next().unwrap_or_default();
     str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(-1)

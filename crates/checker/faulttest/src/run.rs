@@ -1,4 +1,5 @@
-//! The state that the clients and the nemesis of a run share: the options, the recorder, and a connection to each server.
+//! The state that the clients and the nemesis of a run share: the options, the recorder, and a connection to
+//! each server.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -38,7 +39,8 @@ pub(crate) struct Run {
     is_stopped: Cell<bool>,
 }
 
-/// Observations that steer the clients and the nemesis towards hard cases. The verdict depends on none of them.
+/// Observations that steer the clients and the nemesis towards hard cases. The verdict depends on none of
+/// them.
 #[derive(Default)]
 pub(crate) struct Hints {
     /// The highest revision of a response.
@@ -71,12 +73,14 @@ impl Run {
         })
     }
 
-    /// The indexes of the endpoints that the clients use: the replicas if there are any, and otherwise the members.
+    /// The indexes of the endpoints that the clients use: the replicas if there are any, and otherwise the
+    /// members.
     pub(crate) fn client_endpoints(&self) -> Range<usize> {
         (if self.options.has_replicas { self.options.members } else { 0 })..self.names.len()
     }
 
-    /// The time after which the outcome of a request counts as unknown. It allows for four round trips between members: a request at a follower needs two, and may first wait for two of an earlier request.
+    /// The time after which the outcome of a request counts as unknown. It allows for four round trips
+    /// between members: a request at a follower needs two, and may first wait for two of an earlier request.
     pub(crate) fn request_timeout(&self) -> Duration {
         REQUEST_TIMEOUT + 4 * self.options.distance.longest()
     }
@@ -125,7 +129,8 @@ impl Run {
         format!("{}{name}", self.options.prefix)
     }
 
-    /// Returns the shared connection to an endpoint, and reconnects if it is broken. A new connection must first complete a read, so that no write goes to a dead server and gets an unknown outcome.
+    /// Returns the shared connection to an endpoint, and reconnects if it is broken. A new connection must
+    /// first complete a read, so that no write goes to a dead server and gets an unknown outcome.
     pub(crate) async fn connect(&self, index: usize) -> Result<Connection, Error> {
         let connect = async {
             let mut slot = self.connections[index].lock().await;
@@ -133,7 +138,8 @@ impl Run {
                 return Ok(connection.clone());
             }
             let endpoint = &self.settings.endpoints[index];
-            // A local server's port is polled, because the client library's backoff would add half a second to every restart.
+            // A local server's port is polled, because the client library's backoff would add half a second
+            // to every restart.
             while !self.options.is_external && TcpStream::connect(endpoint).await.is_err() {
                 sleep(POLL).await;
             }
@@ -146,7 +152,8 @@ impl Run {
         timeout(REQUEST_TIMEOUT + login, connect).await.unwrap_or(Err(Error::Late))
     }
 
-    /// Sends an idempotent request. After a transient error, retries at the next endpoint, for at most [`LONG_TIMEOUT`].
+    /// Sends an idempotent request. After a transient error, retries at the next endpoint, for at most
+    /// [`LONG_TIMEOUT`].
     pub(crate) async fn call_any<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
         let deadline = Instant::now() + LONG_TIMEOUT;
         let is_transient =
@@ -162,7 +169,8 @@ impl Run {
     }
 }
 
-/// Connects, and exchanges the password for a token once. A client that kept the password would log in for each stream, and cost the server a bcrypt hash each time.
+/// Connects, and exchanges the password for a token once. A client that kept the password would log in for
+/// each stream, and cost the server a bcrypt hash each time.
 async fn log_in(mut settings: Settings) -> Result<Client, Error> {
     let name = std::mem::take(&mut settings.user);
     let password = std::mem::take(&mut settings.password);
@@ -189,7 +197,8 @@ impl Connection {
         self.call_within(request, self.limit).await
     }
 
-    /// Sends a request with the given timeout. Marks the connection as broken if the transport failed or a new login is needed.
+    /// Sends a request with the given timeout. Marks the connection as broken if the transport failed or a
+    /// new login is needed.
     pub(crate) async fn call_within<Q: UnaryRequest>(
         &self,
         request: Q,

@@ -58,7 +58,8 @@ pub(crate) enum Layer {
 }
 
 impl Fault {
-    /// Each fault with its name in `--faults`. [`Fault::name`] relies on this being the order of the variants.
+    /// Each fault with its name in `--faults`. [`Fault::name`] relies on this being the order of the
+    /// variants.
     pub(crate) const ALL: [(Self, &str); 25] = [
         (Self::Kill, "kill"),
         (Self::KillLeader, "kill-leader"),
@@ -115,7 +116,8 @@ impl Fault {
         }
     }
 
-    /// Whether this fault can begin while another is active. The faults that cannot need responses from a healthy cluster first.
+    /// Whether this fault can begin while another is active. The faults that cannot need responses from a
+    /// healthy cluster first.
     pub(crate) fn can_follow(self) -> bool {
         use Fault::*;
         !matches!(self, KillDefrag | KillCompact | Defrag | Transfer | Link | Snapshot | Compact | Overlap)
@@ -126,7 +128,8 @@ impl Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ScheduledFault {
     pub(crate) fault: Fault,
-    /// For the first fault of a group, how long the cluster stays healthy before it. For the other faults, the time since the first began.
+    /// For the first fault of a group, how long the cluster stays healthy before it. For the other faults,
+    /// the time since the first began.
     pub(crate) delay: Duration,
     /// The nominal length of the fault: about one to four election timeouts.
     pub(crate) length: Duration,
@@ -134,9 +137,12 @@ pub(crate) struct ScheduledFault {
     pub(crate) seed: u64,
 }
 
-/// Returns the schedule, as an endless sequence of groups of faults. The faults are dealt like cards, so that each comes once before the deck is dealt again. The schedule begins with `first`, if that is among `faults`.
+/// Returns the schedule, as an endless sequence of groups of faults. The faults are dealt like cards, so that
+/// each comes once before the deck is dealt again. The schedule begins with `first`, if that is among
+/// `faults`.
 ///
-/// The cluster recovers only between groups. With [`Fault::Overlap`], every second group has two or three faults.
+/// The cluster recovers only between groups. With [`Fault::Overlap`], every second group has two or three
+/// faults.
 pub(crate) fn groups(
     faults: &[Fault],
     seed: u64,
@@ -152,7 +158,8 @@ pub(crate) fn groups(
             let second = deck.deal(|fault| fault.can_follow() && fault.layer() != lead.fault.layer());
             let third =
                 if second.is_none() || deck.random.one_in(2) { deck.deal(Fault::can_follow) } else { None };
-            // Delays are in percent of the first fault's length. The second fault begins within a third, since a kill lasts only that long. The third fault may begin during the recovery.
+            // Delays are in percent of the first fault's length. The second fault begins within a third,
+            // since a kill lasts only that long. The third fault may begin during the recovery.
             for (scheduled, percent) in [(second, 33), (third, 150)] {
                 group.extend(scheduled.map(|scheduled| ScheduledFault {
                     delay: lead.length * (1 + deck.random.below(percent)) / 100,
@@ -172,7 +179,8 @@ struct Deck {
 }
 
 impl Deck {
-    /// Draws a random fault that `suits` accepts. If none is left in the current pass, repeats one that was dealt already.
+    /// Draws a random fault that `suits` accepts. If none is left in the current pass, repeats one that was
+    /// dealt already.
     fn deal(&mut self, suits: impl Fn(Fault) -> bool) -> Option<ScheduledFault> {
         let Self { all, left, random } = self;
         if left.is_empty() {

@@ -1,4 +1,5 @@
-//! The phases of a run: start the cluster or connect to it, run the clients under faults, read everything again, and clean up.
+//! The phases of a run: start the cluster or connect to it, run the clients under faults, read everything
+//! again, and clean up.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::run::Run;
 use crate::worker::{PROCESSES, Worker};
 use crate::{Options, comparison, progress, workloads};
 
-/// Records a run against the user's cluster if `external` is given, and otherwise against a new local cluster. The run stops early when `interrupt` completes.
+/// Records a run against the user's cluster if `external` is given, and otherwise against a new local
+/// cluster. The run stops early when `interrupt` completes.
 ///
 /// # Errors
 /// Fails if the cluster does not start or respond, or if the files cannot be written.
@@ -89,7 +91,8 @@ async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>
     Ok((run, Some(cluster)))
 }
 
-/// Checks that the user's endpoints belong to one cluster, in which the prefix is writable and unused. Some may be down.
+/// Checks that the user's endpoints belong to one cluster, in which the prefix is writable and unused. Some
+/// may be down.
 async fn check_external_cluster(run: &Run) -> Result<()> {
     let prefix = &run.options.prefix;
     let read_prefix = async |index| run.connect(index).await?.call(get(prefix)).await;
@@ -151,7 +154,8 @@ fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
     Ok(())
 }
 
-/// Runs the clients and the nemesis for the length of the run. Then records the final reads and the members' hashes.
+/// Runs the clients and the nemesis for the length of the run. Then records the final reads and the members'
+/// hashes.
 async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()>) {
     let faults = async {
         if let Some(cluster) = cluster
@@ -188,7 +192,8 @@ async fn flush_periodically(run: &Run, cluster: Option<&Cluster>) -> Result<()> 
     }
 }
 
-/// Waits for the clients to complete their operations, and aborts them after one request timeout. An aborted operation has no completion in the history, as if its client had died.
+/// Waits for the clients to complete their operations, and aborts them after one request timeout. An aborted
+/// operation has no completion in the history, as if its client had died.
 async fn join_clients(run: &Run, clients: &mut JoinSet<()>) {
     let all = async {
         while let Some(result) = clients.join_next().await {

@@ -1,4 +1,5 @@
-//! Formats the result of a run as text: the summary on the terminal, and the sentences that the HTML report shares with it.
+//! Formats the result of a run as text: the summary on the terminal, and the sentences that the HTML report
+//! shares with it.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +59,8 @@ fn row(workload: Workload, verdict: HistoryVerdict, tally: &Tally) -> String {
     format!("{name:<12} {label:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
 }
 
-/// Checks a single Jepsen history, and returns the summary and the verdict. Such a history gets no HTML report, so the summary lists the contradicting operations.
+/// Checks a single Jepsen history, and returns the summary and the verdict. Such a history gets no HTML
+/// report, so the summary lists the contradicting operations.
 pub(crate) fn history(file: &[u8]) -> (String, HistoryVerdict) {
     let checked = match encoding_rs::UTF_8.decode(file) {
         (text, _, false) => history_checker::check_jepsen_history(&text),

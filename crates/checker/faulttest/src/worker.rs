@@ -12,19 +12,23 @@ use crate::run::{Connection, Run};
 
 /// The maximum number of operations of one client in one window of its [`Pace`].
 pub(crate) const BURST: u32 = 3;
-/// The seconds after which each client moves to the next member. A client does not move after an error. A member that is cut off thus keeps its own clients, and does not accumulate those of the other members.
+/// The seconds after which each client moves to the next member. A client does not move after an error. A
+/// member that is cut off thus keeps its own clients, and does not accumulate those of the other members.
 const SECONDS_PER_ENDPOINT: u64 = 7;
-/// An upper bound of the number of clients. As in Jepsen, a client is a numbered *process*, and continues under a new number after an unknown outcome. The new number is the old one plus this constant.
+/// An upper bound of the number of clients. As in Jepsen, a client is a numbered *process*, and continues
+/// under a new number after an unknown outcome. The new number is the old one plus this constant.
 pub(crate) const PROCESSES: u64 = 1_000;
 
-/// Limits a client's rate to [`BURST`] operations per `window`. The clients of a workload share an `offset` and so wake at the same time, which makes their operations overlap even at a low rate.
+/// Limits a client's rate to [`BURST`] operations per `window`. The clients of a workload share an `offset`
+/// and so wake at the same time, which makes their operations overlap even at a low rate.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
     pub(crate) window: Duration,
     pub(crate) offset: Duration,
 }
 
-/// The result of a successful operation as EDN, and the revision of its linearizable response if the workload checks revisions.
+/// The result of a successful operation as EDN, and the revision of its linearizable response if the workload
+/// checks revisions.
 pub(crate) struct Done(pub(crate) String, pub(crate) Option<i64>);
 
 /// Why an operation did not succeed.
@@ -72,7 +76,8 @@ impl Worker {
         Duration::from_millis(shortest + self.random.below(longest - shortest))
     }
 
-    /// The endpoint for the next operation: the pinned one, or else the client's current one, skipping absent members.
+    /// The endpoint for the next operation: the pinned one, or else the client's current one, skipping absent
+    /// members.
     pub(crate) fn endpoint(&self) -> usize {
         let client_endpoints = self.run.client_endpoints();
         let rotation = (self.process % PROCESSES + self.run.round(SECONDS_PER_ENDPOINT)) as usize;
@@ -83,7 +88,8 @@ impl Worker {
             .unwrap_or(usual)
     }
 
-    /// Runs `work` as one operation, and returns whether it succeeded. Its invocation and its completion are recorded in the history `file`, with `function` as `:f` and `value` as the invocation's `:value`.
+    /// Runs `work` as one operation, and returns whether it succeeded. Its invocation and its completion are
+    /// recorded in the history `file`, with `function` as `:f` and `value` as the invocation's `:value`.
     pub(crate) async fn operate(
         &mut self,
         file: &str,
@@ -107,7 +113,8 @@ impl Worker {
         self.complete(file, &head, value, outcome)
     }
 
-    /// Waits until the pace allows an operation, and connects. Returns `None` if that fails, or if a paced client's run has stopped.
+    /// Waits until the pace allows an operation, and connects. Returns `None` if that fails, or if a paced
+    /// client's run has stopped.
     async fn prepare(&mut self) -> Option<(usize, Connection)> {
         if let Some(Pace { window, offset }) = self.pace {
             while self.budget == 0 || self.run.hints.are_clients_paused.get() && !self.run.is_stopped() {
@@ -134,7 +141,8 @@ impl Worker {
             Err(OperationError::Failed(error)) => ("fail", with_error(error)),
             Err(OperationError::Unknown(error)) => {
                 self.process += PROCESSES;
-                // Each unknown outcome makes the checker's search harder, so the client waits for its next window.
+                // Each unknown outcome makes the checker's search harder, so the client waits for its next
+                // window.
                 self.budget = 0;
                 ("info", with_error(error))
             }

@@ -22,7 +22,8 @@ use crate::worker::{BURST, PROCESSES, Pace, Worker};
 /// The main loop of one kind of client in a workload.
 type Role = fn(Worker, Workload) -> LocalBoxFuture<'static, ()>;
 
-/// The kinds of clients in a workload. Each role is run by three to five clients, one for each member where possible. Some roles only read, since a writer soon blocks on a member that is cut off.
+/// The kinds of clients in a workload. Each role is run by three to five clients, one for each member where
+/// possible. Some roles only read, since a writer soon blocks on a member that is cut off.
 fn roles(workload: Workload) -> &'static [Role] {
     match workload {
         Workload::Registers => &[
@@ -60,7 +61,8 @@ fn roles(workload: Workload) -> &'static [Role] {
 /// Starts all clients. They return soon after the run has stopped.
 pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     let workloads = run.options.workloads();
-    // There are at most five copies, because the checker's search time grows exponentially with the number of concurrent operations.
+    // There are at most five copies, because the checker's search time grows exponentially with the number of
+    // concurrent operations.
     let copies = run.client_endpoints().len().clamp(3, 5);
     let count = copies * workloads.iter().map(|workload| roles(*workload).len()).sum::<usize>();
     let window = Duration::from_secs(count as u64) * BURST / run.options.rate;
@@ -74,7 +76,8 @@ pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     clients
 }
 
-/// Records a read, and thus the current revision, in each history whose revisions are checked. This works also while the clients are paused.
+/// Records a read, and thus the current revision, in each history whose revisions are checked. This works
+/// also while the clients are paused.
 pub(crate) async fn record_revision(run: &Rc<Run>) {
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     for &workload in run.options.workloads().iter().filter(|workload| workload.has_watches()) {

@@ -112,7 +112,8 @@ pub fn optional(number: Option<i64>) -> String {
     number.map_or_else(|| "nil".to_owned(), |number| number.to_string())
 }
 
-/// Passes each top-level value of a file to `visit`, with the number of the line on which it starts. If one vector or list encloses the whole file, its items are visited instead.
+/// Passes each top-level value of a file to `visit`, with the number of the line on which it starts. If one
+/// vector or list encloses the whole file, its items are visited instead.
 pub(crate) fn read<'a>(
     text: &'a str,
     mut visit: impl FnMut(usize, Value<'a>) -> Result<(), String>,

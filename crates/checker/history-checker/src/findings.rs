@@ -4,7 +4,8 @@ use linearizability::search::SearchError;
 
 use crate::history::{Operation, Outcome};
 
-/// The maximum number of search steps for one file. That many need a few seconds, and at most a few hundred megabytes.
+/// The maximum number of search steps for one file. That many need a few seconds, and at most a few hundred
+/// megabytes.
 pub(crate) const MAX_STEPS: usize = 2_000_000;
 
 /// The earliest violation of one rule.
@@ -91,7 +92,8 @@ impl Findings {
         self.undecided_reasons.push(format!("{}: {reason}", self.file));
     }
 
-    /// Records the result of a search that found no order of `operations`: a violation, or an undecided result if it ran out of steps.
+    /// Records the result of a search that found no order of `operations`: a violation, or an undecided
+    /// result if it ran out of steps.
     pub(crate) fn add_search(&mut self, error: SearchError, operations: &[&Operation<'_>]) {
         let SearchError::NoOrder { done, next } = error else {
             return self.mark_undecided(

@@ -1,4 +1,5 @@
-//! Parses one history file into operations. As in Jepsen, each operation has a line for its invocation and a line for its completion.
+//! Parses one history file into operations. As in Jepsen, each operation has a line for its invocation and a
+//! line for its completion.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -64,12 +65,14 @@ impl<'a> Operation<'a> {
         self.outcome != Outcome::Failed && self.begun <= other.ended
     }
 
-    /// Whether this operation was invoked as `[nil value]`. Jepsen's test of etcd uses that form for versioned registers, and completes it as `[version value]`.
+    /// Whether this operation was invoked as `[nil value]`. Jepsen's test of etcd uses that form for
+    /// versioned registers, and completes it as `[version value]`.
     pub(crate) fn has_version(&self) -> bool {
         matches!(self.input.list(), Some([Value::Nil, value]) if self.function != "cas" || !value.is_scalar())
     }
 
-    /// Returns the input and the output without their versions, and the register's version after the operation if it is known. Returns `None` if the operation is malformed.
+    /// Returns the input and the output without their versions, and the register's version after the
+    /// operation if it is known. Returns `None` if the operation is malformed.
     pub(crate) fn split_version(&self) -> Option<(&Value<'a>, &Value<'a>, Option<i64>)> {
         if !self.has_version() {
             return Some((&self.input, &self.output, None));
@@ -139,7 +142,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Operation<'_>>, usize> {
     Ok(operations)
 }
 
-/// Adds one line, parsed as `map`, to `operations`: an invocation appends an operation, and a completion updates one. `open` maps each process to the index of its operation that has not completed yet.
+/// Adds one line, parsed as `map`, to `operations`: an invocation appends an operation, and a completion
+/// updates one. `open` maps each process to the index of its operation that has not completed yet.
 pub(crate) fn add<'a>(
     operations: &mut Vec<Operation<'a>>,
     open: &mut HashMap<i64, usize>,

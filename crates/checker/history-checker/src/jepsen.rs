@@ -1,6 +1,8 @@
 //! Checks a single history that Jepsen has written, of registers or of list appends.
 //!
-//! As in Jepsen's checkers, the order of the entries is their order in time, and `:time` is ignored. Every operation in the file must fit the same model, since skipping an operation could hide a violation or cause a false one.
+//! As in Jepsen's checkers, the order of the entries is their order in time, and `:time` is ignored. Every
+//! operation in the file must fit the same model, since skipping an operation could hide a violation or cause
+//! a false one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -73,7 +75,8 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
     Ok((operations, keys))
 }
 
-/// Groups the operations by register, and validates their form. The register is named by `:key`, or by values of the form `[key value]`, which `jepsen.independent` writes.
+/// Groups the operations by register, and validates their form. The register is named by `:key`, or by values
+/// of the form `[key value]`, which `jepsen.independent` writes.
 fn registers<'a>(
     operations: Vec<Operation<'a>>,
     keys: Vec<Value<'a>>,
@@ -118,7 +121,9 @@ fn registers<'a>(
     Ok(registers)
 }
 
-/// Checks one register, whose initial value is nil. Many Jepsen tests set it to 0 without recording that write, so a violation counts only if the history is also invalid when it starts from 0. Returns `None` if an operation is malformed.
+/// Checks one register, whose initial value is nil. Many Jepsen tests set it to 0 without recording that
+/// write, so a violation counts only if the history is also invalid when it starts from 0. Returns `None` if
+/// an operation is malformed.
 fn check_register(mut operations: Vec<Operation<'_>>, findings: &mut Findings) -> Option<()> {
     let check = |operations: &[Operation<'_>]| {
         let mut register_findings = Findings { file: findings.file.clone(), ..Findings::default() };

@@ -1,4 +1,5 @@
-//! Parses a run's journal, which records everything except the clients' operations: the settings, the faults, and the exits of servers. Its lines have the format of Jepsen's nemesis operations.
+//! Parses a run's journal, which records everything except the clients' operations: the settings, the faults,
+//! and the exits of servers. Its lines have the format of Jepsen's nemesis operations.
 //!
 //! | `:f` | `:value` |
 //! |---|---|
@@ -48,7 +49,8 @@ pub struct Journal {
     pub stopped: u64,
     /// The recorded reasons why the run cannot pass.
     pub(crate) undecided_reasons: Vec<String>,
-    /// For each workload in [`Workload::ALL`], the number of lines that were recorded. `None` if the recorder did not finish.
+    /// For each workload in [`Workload::ALL`], the number of lines that were recorded. `None` if the recorder
+    /// did not finish.
     pub(crate) lines: Option<[u64; Workload::ALL.len()]>,
 }
 

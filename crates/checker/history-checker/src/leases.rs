@@ -1,13 +1,19 @@
-//! Checks that a key with a lease exists until its TTL has passed or the lease is revoked, and never reappears afterwards.
+//! Checks that a key with a lease exists until its TTL has passed or the lease is revoked, and never
+//! reappears afterwards.
 //!
-//! `:grant key` creates a lease and its key, and `:renew key` renews the lease. Both return the TTL in seconds. The other operations are `:revoke key`, and `:read`, which lists the keys. A lease's lifetime is measured from the invocation of the grant or renewal to the completion of the read that misses the key, so delays cannot cause a false violation. Late expiry is allowed, since every Raft election extends all leases.
+//! `:grant key` creates a lease and its key, and `:renew key` renews the lease. Both return the TTL in
+//! seconds. The other operations are `:revoke key`, and `:read`, which lists the keys. A lease's lifetime is
+//! measured from the invocation of the grant or renewal to the completion of the read that misses the key, so
+//! delays cannot cause a false violation. Late expiry is allowed, since every Raft election extends all
+//! leases.
 
 use crate::findings::Findings;
 use crate::history::Operation;
 use crate::seconds;
 use crate::set::Elements;
 
-/// The fraction of a TTL that must pass before a key may expire. The server's clock may be a little faster than the client's.
+/// The fraction of a TTL that must pass before a key may expire. The server's clock may be a little faster
+/// than the client's.
 const CLOCK_TOLERANCE: f64 = 0.98;
 
 /// Checks one round of the workload `leases`. Returns `None` if an operation is malformed.

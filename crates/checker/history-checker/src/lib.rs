@@ -1,8 +1,13 @@
 //! Checks a recorded run of `cairn check linearizability`.
 //!
-//! The verdict depends only on the files of the run, so the check can be repeated. This crate shares no code with the server or its client. A *workload* is a kind of client. Its clients move to new keys every few seconds, and each such *round* has a history file that is checked on its own. That bounds the search time and the memory, however long the run is.
+//! The verdict depends only on the files of the run, so the check can be repeated. This crate shares no code
+//! with the server or its client. A *workload* is a kind of client. Its clients move to new keys every few
+//! seconds, and each such *round* has a history file that is checked on its own. That bounds the search time
+//! and the memory, however long the run is.
 //!
-//! The histories are in Jepsen's format: lines of EDN, where an operation is invoked and then succeeds, fails, or has an unknown outcome. A *finding* is the violation of a named rule, and its *witnesses* are the operations that prove it.
+//! The histories are in Jepsen's format: lines of EDN, where an operation is invoked and then succeeds,
+//! fails, or has an unknown outcome. A *finding* is the violation of a named rule, and its *witnesses* are
+//! the operations that prove it.
 //!
 //! | file | contents | module |
 //! |---|---|---|
@@ -15,7 +20,9 @@
 //! | `members.edn` | the revision and the hash of each member at the end | `members` |
 //! | `run.edn` | the settings, the faults, and servers that exited | `journal` |
 //!
-//! A rule reports only what no correct server can do, however slow it is. A run that has no violation but too little evidence is *undecided*, and `verdict` lists the reasons. `jepsen` checks a single file from another tool with the same models.
+//! A rule reports only what no correct server can do, however slow it is. A run that has no violation but too
+//! little evidence is *undecided*, and `verdict` lists the reasons. `jepsen` checks a single file from
+//! another tool with the same models.
 
 pub mod edn;
 mod findings;

@@ -1,6 +1,7 @@
 //! Checks that transactions of `[:r key list]` and `[:append key element]` are strictly serializable.
 //!
-//! This needs no search. No element is appended to a list twice, so the longest read of a list gives each step on it a *rank*:
+//! This needs no search. No element is appended to a list twice, so the longest read of a list gives each
+//! step on it a *rank*:
 //!
 //! | step | rank |
 //! |---|---|
@@ -8,7 +9,10 @@
 //! | the append of the element after them | `2n + 1` |
 //! | an append that was never read | the highest |
 //!
-//! An order of the transactions explains all reads if and only if the ranks of each list never decrease in it. The check builds such an order greedily: it *places* a transaction next as soon as that transaction has begun and no other unplaced transaction has a lower rank on one of its lists. The history is valid if every transaction is placed before it ends.
+//! An order of the transactions explains all reads if and only if the ranks of each list never decrease in
+//! it. The check builds such an order greedily: it *places* a transaction next as soon as that transaction
+//! has begun and no other unplaced transaction has a lower rank on one of its lists. The history is valid if
+//! every transaction is placed before it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +23,8 @@ use crate::history::{Operation, Outcome};
 /// The rank of an append that no read has seen.
 const UNREAD: usize = usize::MAX;
 
-/// A violation: its rule, its reason, and the indexes of the transactions that prove it, with the culprit first.
+/// A violation: its rule, its reason, and the indexes of the transactions that prove it, with the culprit
+/// first.
 type Proof = (&'static str, String, Vec<usize>);
 
 #[derive(Clone, Copy)]
@@ -61,7 +66,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Re
     Ok(())
 }
 
-/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is malformed.
+/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is
+/// malformed.
 fn steps<'a>(transaction: &'a Operation<'a>) -> Option<Steps<'a>> {
     let invoked = transaction.input.list().filter(|_| transaction.function == "txn")?;
     let completed = if transaction.is_ok() { transaction.output.list()? } else { invoked };
@@ -80,7 +86,8 @@ fn steps<'a>(transaction: &'a Operation<'a>) -> Option<Steps<'a>> {
     (invoked.len() == completed.len()).then_some(steps)
 }
 
-/// Ranks the steps of all transactions. Fails if the reads contradict each other, the appends, or the order within a transaction.
+/// Ranks the steps of all transactions. Fails if the reads contradict each other, the appends, or the order
+/// within a transaction.
 fn rank<'a>(
     transactions: &[&Operation<'_>],
     all_steps: &[Steps<'a>],
@@ -136,7 +143,8 @@ fn rank<'a>(
 struct Unplaced<'a>(BTreeSet<(&'a Value<'a>, usize, usize)>);
 
 impl<'a> Unplaced<'a> {
-    /// The unplaced steps of other transactions that must precede the transaction `at`. Each item has the other transaction, the rank of its step, and the index of the step of `at` that must wait.
+    /// The unplaced steps of other transactions that must precede the transaction `at`. Each item has the
+    /// other transaction, the rank of its step, and the index of the step of `at` that must wait.
     fn before(&self, at: usize, ranks: &[Ranks<'a>]) -> impl Iterator<Item = (usize, usize, usize)> {
         let lower = ranks[at].iter().enumerate().flat_map(|(step, &(key, rank))| {
             self.0.range((key, 0, 0)..(key, rank, 0)).map(move |&(_, rank, other)| (other, rank, step))
@@ -145,7 +153,8 @@ impl<'a> Unplaced<'a> {
     }
 }
 
-/// Places the transactions as the module's header describes. Fails with a stale read or a dependency cycle if one cannot be placed before it ends.
+/// Places the transactions as the module's header describes. Fails with a stale read or a dependency cycle if
+/// one cannot be placed before it ends.
 fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Ranks<'_>]) -> Result<(), Proof> {
     let steps = |at: usize| ranks[at].iter().map(move |&(key, rank)| (key, rank, at));
     let mut unplaced = Unplaced((0..transactions.len()).flat_map(steps).collect());
@@ -173,7 +182,8 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
         );
         return Err(("stale-list", reason, vec![read, late]));
     }
-    // Every unplaced transaction waits for another. Follow that chain from `late`, until a transaction repeats or one began after `late` had ended.
+    // Every unplaced transaction waits for another. Follow that chain from `late`, until a transaction
+    // repeats or one began after `late` had ended.
     let mut cycle = vec![late];
     let mut last = late;
     while !transactions[late].precedes(transactions[last])

@@ -1,6 +1,9 @@
 //! Checks that all members have the same data at the end of a run.
 //!
-//! The test writes a marker key. Each operation `:compare revision` has the revision of that write, and queries one member for the revision at which it has the key. The result is `[revision]`, or `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile. One marker with its comparisons is an *attempt*.
+//! The test writes a marker key. Each operation `:compare revision` has the revision of that write, and
+//! queries one member for the revision at which it has the key. The result is `[revision]`, or
+//! `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile. One marker with
+//! its comparisons is an *attempt*.
 
 use crate::Witness;
 use crate::findings::Findings;

@@ -1,6 +1,8 @@
-//! Checks the workloads `registers`, `locks` and `elections`, by searching for a linearizable order of their operations. The models do not use the revisions in response headers.
+//! Checks the workloads `registers`, `locks` and `elections`, by searching for a linearizable order of their
+//! operations. The models do not use the revisions in response headers.
 //!
-//! The state of a model is four numbers. Each operation is compiled to a [`Call`]: a few [`Step`]s that test or set those numbers.
+//! The state of a model is four numbers. Each operation is compiled to a [`Call`]: a few [`Step`]s that test
+//! or set those numbers.
 //!
 //! | workload | operations |
 //! |---|---|
@@ -8,7 +10,8 @@
 //! | locks | `:acquire` returns a token, `:write [token value]`, `:release token`, `:read` |
 //! | elections | like locks, with `:campaign value` and `:resign` to acquire and release; also `:proclaim [token value]`, `:leader` |
 //!
-//! A token is the fencing token of a holder. Its lease can expire at any time, so the refusal of a write with a token is never a violation.
+//! A token is the fencing token of a holder. Its lease can expire at any time, so the refusal of a write with
+//! a token is never a violation.
 
 mod explain;
 
@@ -39,7 +42,8 @@ const PROCLAIMED: usize = 3;
 
 /// The search steps that each call adds to the limit, so that a long but easy history does not exhaust it.
 const STEPS_PER_CALL: usize = 50;
-/// After a failed search, at most this many calls are examined for a short proof. Each examination reads the whole history.
+/// After a failed search, at most this many calls are examined for a short proof. Each examination reads the
+/// whole history.
 const MAX_SUSPECTS: usize = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -47,10 +51,12 @@ enum Step {
     /// Requires that a slot has this value.
     Expect(usize, i64),
     Set(usize, i64),
-    /// Starts a new holder, whose token must exceed the previous one. The token is `None` if the client never learned it.
+    /// Starts a new holder, whose token must exceed the previous one. The token is `None` if the client never
+    /// learned it.
     Acquire(Option<i64>),
     Release(i64),
-    /// Adds the number of writes, 0 or 1, to the version. The sum must equal the version in the response, if there was one.
+    /// Adds the number of writes, 0 or 1, to the version. The sum must equal the version in the response, if
+    /// there was one.
     Count(i64, Option<i64>),
 }
 
@@ -86,7 +92,8 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
         .filter(|operation| operation.outcome != Outcome::Failed && operation.function != "observe");
     let mut calls: Vec<Call<'_>> =
         relevant.map(|operation| compile(workload, operation)).collect::<Option<_>>()?;
-    // A write with an unknown outcome is dropped if no operation observed its value: it explains nothing, but doubles the search. Writes to a versioned register stay, because the version counts them all.
+    // A write with an unknown outcome is dropped if no operation observed its value: it explains nothing, but
+    // doubles the search. Writes to a versioned register stay, because the version counts them all.
     let observed: HashSet<_> = calls.iter().flat_map(Call::observed).collect();
     calls.retain(|call| {
         call.operation.is_ok()
@@ -164,9 +171,11 @@ fn number(value: &Value<'_>) -> Option<i64> {
 
 struct Calls<'a> {
     all: &'a [Call<'a>],
-    /// The versions that acknowledged writes created. A write with an unknown outcome can only have created another version.
+    /// The versions that acknowledged writes created. A write with an unknown outcome can only have created
+    /// another version.
     acknowledged_versions: HashSet<i64>,
-    /// The highest version in any response. A write with an unknown outcome that would exceed it is irrelevant.
+    /// The highest version in any response. A write with an unknown outcome that would exceed it is
+    /// irrelevant.
     highest_version: i64,
 }
 
@@ -180,7 +189,9 @@ impl Model for Calls<'_> {
             id,
             begun: operation.begun,
             ended: operation.is_ok().then_some(operation.ended),
-            // `revision` only sets the order in which calls are tried. Reads come first, since placing a read that fits is never wrong. Writes follow in the order of their responses, in which they mostly take effect.
+            // `revision` only sets the order in which calls are tried. Reads come first, since placing a read
+            // that fits is never wrong. Writes follow in the order of their responses, in which they mostly
+            // take effect.
             revision: operation.is_ok().then(|| if operation.is_write() { operation.line as i64 } else { 0 }),
             equivalent: *effects.entry(steps).or_insert(id),
         });

@@ -1,13 +1,16 @@
-//! Checks that the observers of an election see only values that leaders proclaimed, and see them in order. An observer may lag, and may miss a leader.
+//! Checks that the observers of an election see only values that leaders proclaimed, and see them in order.
+//! An observer may lag, and may miss a leader.
 //!
-//! `:observe` returns `[token value]` pairs, where the token identifies the leader. Tokens increase from leader to leader, and each leader proclaims increasing values.
+//! `:observe` returns `[token value]` pairs, where the token identifies the leader. Tokens increase from
+//! leader to leader, and each leader proclaims increasing values.
 
 use std::collections::HashMap;
 
 use crate::findings::Findings;
 use crate::history::{Operation, Outcome};
 
-/// Checks the observers in one round of the workload `elections`. Returns `None` if an operation is malformed.
+/// Checks the observers in one round of the workload `elections`. Returns `None` if an operation is
+/// malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     // Maps each proclaimed value to its leader's token, which is `None` if the campaign got no response.
     let mut tokens = HashMap::new();

@@ -1,6 +1,8 @@
-//! Checks the workloads `watches` and `kubernetes`: all responses must describe one sequence of changes, whose revisions agree with real time.
+//! Checks the workloads `watches` and `kubernetes`: all responses must describe one sequence of changes,
+//! whose revisions agree with real time.
 //!
-//! A *change* is `[revision key value]`, with nil as the value of a deletion. A change from a read or a watch also has the key's create revision and version.
+//! A *change* is `[revision key value]`, with nil as the value of a deletion. A change from a read or a watch
+//! also has the key's create revision and version.
 //!
 //! | operation | returns |
 //! |---|---|
@@ -9,7 +11,8 @@
 //! | `:read` | `[revision changes]`: all keys at that revision |
 //! | `:watch revision` | what follows that revision; see `watches` |
 //!
-//! No member is trusted: the sequence is assembled from what all clients saw. Rules with short proofs run first. If they find nothing, `order` searches for a linearizable order of the writes and current reads.
+//! No member is trusted: the sequence is assembled from what all clients saw. Rules with short proofs run
+//! first. If they find nothing, `order` searches for a linearizable order of the writes and current reads.
 
 mod order;
 mod watches;
@@ -153,7 +156,8 @@ impl<'a> Sequence<'a> {
         findings.add("diverged", reason, vec![new.witness(), known.witness()]);
     }
 
-    /// Checks that a newly reported change has a source: a write that succeeded at its revision, or a write with an unknown outcome.
+    /// Checks that a newly reported change has a source: a write that succeeded at its revision, or a write
+    /// with an unknown outcome.
     fn check_origin(&self, new: Report<'a>, findings: &mut Findings) {
         let Report { change, by } = new;
         let requests = self.requests(change.key, change.value);
@@ -184,7 +188,8 @@ impl<'a> Sequence<'a> {
         self.requests.get(&(key, value)).map_or(&[], Vec::as_slice)
     }
 
-    /// Checks that `found`, which the operation `by` saw for `key` at the revision `at`, is the key's last change up to that revision.
+    /// Checks that `found`, which the operation `by` saw for `key` at the revision `at`, is the key's last
+    /// change up to that revision.
     fn check_version(
         &self,
         by: &Operation<'_>,
@@ -259,7 +264,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     Some(watches.iter().map(watches::Watch::events).sum())
 }
 
-/// Checks that each response has at least the revision of every response that preceded its request, and that a write has a higher one.
+/// Checks that each response has at least the revision of every response that preceded its request, and that
+/// a write has a higher one.
 fn check_real_time(accesses: &[Access<'_>], findings: &mut Findings) {
     let succeeded = accesses.iter().filter(|one| one.operation.is_ok());
     let by_begin: Vec<_> = succeeded.filter_map(|one| Some((one, one.operation.revision?))).collect();

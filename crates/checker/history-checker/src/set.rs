@@ -1,4 +1,5 @@
-//! Checks the workload `set`, as Jepsen does: an element that was acknowledged or read must be in every later read, and no read may have an element that was never added.
+//! Checks the workload `set`, as Jepsen does: an element that was acknowledged or read must be in every later
+//! read, and no read may have an element that was never added.
 //!
 //! The operations are `:add element`, `:read`, and one `:final-read` after the last fault.
 
@@ -15,7 +16,8 @@ pub(crate) struct Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    /// Collects the reads and the elements, and reports each element that was read but never added. `add` is the `:f` of the operations that add elements. Returns `None` if an operation is malformed.
+    /// Collects the reads and the elements, and reports each element that was read but never added. `add` is
+    /// the `:f` of the operations that add elements. Returns `None` if an operation is malformed.
     pub(crate) fn collect(
         operations: &'a [Operation<'a>],
         add: &str,

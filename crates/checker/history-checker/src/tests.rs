@@ -9,8 +9,9 @@ use crate::{
     history, members, verdict,
 };
 
-/// A history from operations such as `read nil > 1 @7`, which returned 1 with the revision 7. `?` is an unknown outcome,
-/// and `!` a failure. Each begins half a second after the last. One that starts with `~` lasts until the end.
+/// A history from operations such as `read nil > 1 @7`, which returned 1 with the revision 7. `?` is an
+/// unknown outcome, and `!` a failure. Each begins half a second after the last. One that starts with `~`
+/// lasts until the end.
 fn edn(script: &str) -> String {
     let mut lines = Vec::new();
     for (process, operation) in (0..).zip(script.split("; ")) {

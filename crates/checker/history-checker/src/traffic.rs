@@ -46,7 +46,8 @@ pub struct NodeTraffic {
 }
 
 impl NodeTraffic {
-    /// The fraction of the operations that ended in an error or a timeout, or `None` if there were no operations.
+    /// The fraction of the operations that ended in an error or a timeout, or `None` if there were no
+    /// operations.
     pub fn error_share(&self) -> Option<f64> {
         (self.operations > 0).then(|| self.errors as f64 / self.operations as f64)
     }
@@ -68,7 +69,8 @@ impl Latencies {
         self.0.values().sum()
     }
 
-    /// The latency in nanoseconds that `percent` percent of the operations do not exceed, or `None` if there are none.
+    /// The latency in nanoseconds that `percent` percent of the operations do not exceed, or `None` if there
+    /// are none.
     pub fn percentile(&self, percent: u64) -> Option<u64> {
         let rank = (self.count() * percent).div_ceil(100);
         let mut seen = 0;
@@ -110,7 +112,8 @@ impl Traffic {
         self.nodes.iter().filter(|(_, node)| node.reads.count() == 0).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// The length of the longest period without an acknowledged write that begins between `from` and `to`. A period is cut off at `stopped`.
+    /// The length of the longest period without an acknowledged write that begins between `from` and `to`. A
+    /// period is cut off at `stopped`.
     pub fn longest_outage(&self, from: u64, to: u64, stopped: u64) -> u64 {
         let mut longest = 0;
         let mut last = from;

@@ -1,6 +1,10 @@
-//! Checks that transactions which read and overwrite several keys are strictly serializable, in the order of their revisions.
+//! Checks that transactions which read and overwrite several keys are strictly serializable, in the order of
+//! their revisions.
 //!
-//! A `:txn` has the steps `[:w key value]` and `[:r key nil]`. A read that finds its key completes as `[:r key [value mod-revision]]`. The check needs no search. No value is written twice, so if a transaction got no response, a read of one of its values shows its revision. If none of its values was read, the transaction can be left out.
+//! A `:txn` has the steps `[:w key value]` and `[:r key nil]`. A read that finds its key completes as
+//! `[:r key [value mod-revision]]`. The check needs no search. No value is written twice, so if a transaction
+//! got no response, a read of one of its values shows its revision. If none of its values was read, the
+//! transaction can be left out.
 
 use std::collections::HashMap;
 
@@ -17,7 +21,8 @@ enum Step {
 /// The steps of a transaction, each with its key.
 type Steps = Vec<(i64, Step)>;
 
-/// Replays the transactions of one round in the order of their revisions, and checks each read. Returns `None` if an operation is malformed.
+/// Replays the transactions of one round in the order of their revisions, and checks each read. Returns
+/// `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     let mut stored = HashMap::new();
     let mut latest_begun: Option<(i64, &Operation<'_>)> = None;
@@ -66,7 +71,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     Some(())
 }
 
-/// The transactions that are known to have taken effect, by revision. The writer of a revision precedes its readers.
+/// The transactions that are known to have taken effect, by revision. The writer of a revision precedes its
+/// readers.
 fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<'a>, Steps)>> {
     let transactions = operations.iter().filter(|transaction| transaction.outcome != Outcome::Failed);
     let transactions: Vec<_> =
@@ -91,7 +97,8 @@ fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<
     Some(order)
 }
 
-/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is malformed.
+/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is
+/// malformed.
 fn steps(transaction: &Operation<'_>) -> Option<Steps> {
     let mut steps = Vec::new();
     for step in if transaction.is_ok() { &transaction.output } else { &transaction.input }.list()? {

@@ -158,7 +158,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     let Findings { all: mut findings, mut undecided_reasons, .. } = findings;
     findings.sort_by_key(|finding| finding.time);
     if findings.is_empty() {
-        // Reasons that concern the whole run are listed before those of single workloads, which are often their consequences.
+        // Reasons that concern the whole run are listed before those of single workloads, which are often
+        // their consequences.
         let at = journal.undecided_reasons.len();
         undecided_reasons.splice(at..at, run_wide_undecided_reasons(&journal, &traffic, agreeing));
     }
@@ -208,7 +209,8 @@ fn check_workload(
     traffic: &mut Traffic,
     findings: &mut Findings,
 ) -> Tally {
-    // Errors are ignored here: a file that cannot be listed shows up as a mismatch with the journal's line count.
+    // Errors are ignored here: a file that cannot be listed shows up as a mismatch with the journal's line
+    // count.
     let entries = directory.join(workload.name()).read_dir().into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.retain(|name| name.ends_with(".edn") && !name.starts_with('.'));
@@ -227,7 +229,8 @@ fn check_workload(
     tally
 }
 
-/// Parses one history file and runs `check` on it. A file that is unreadable or malformed leaves the run undecided.
+/// Parses one history file and runs `check` on it. A file that is unreadable or malformed leaves the run
+/// undecided.
 fn check_file<T>(
     directory: &Path,
     name: &str,

@@ -1,16 +1,23 @@
 //! Checks whether the responses that clients got are linearizable.
 //!
 //! # Problem
-//! Clients send requests concurrently to several members, and some requests never get a response. Each response may look right by itself. The history is linearizable if the requests have an order in which a single copy of the data gives the same responses. In that order, a *completed* request, which is one with a response, takes effect between its start and its response. Any other request takes effect at some time after its start, or never.
+//! Clients send requests concurrently to several members, and some requests never get a response. Each
+//! response may look right by itself. The history is linearizable if the requests have an order in which a
+//! single copy of the data gives the same responses. In that order, a *completed* request, which is one with
+//! a response, takes effect between its start and its response. Any other request takes effect at some time
+//! after its start, or never.
 //!
 //! # Idea
-//! The search is that of Wing and Gong, with Lowe's cache of visited states: pick any request that no remaining completed request precedes, check that the data allows its response, continue from there, and backtrack if no request fits. Three things keep the search short:
+//! The search is that of Wing and Gong, with Lowe's cache of visited states: pick any request that no
+//! remaining completed request precedes, check that the data allows its response, continue from there, and
+//! backtrack if no request fits. Three things keep the search short:
 //!
-//! - Requests on keys that no transaction or range connects are searched separately, each group as one *part*.
+//! - Requests on keys that no transaction or range connects are searched separately, each group as one
+//!   *part*.
 //! - Every response has a revision. It gives the order between parts that are searched separately
 //!   ([`Violation::Backwards`] if it contradicts time), and most of the order within a part.
-//! - Values are unique, if the caller ensures that. So if any client has seen a value, its write took effect, at the revision
-//!   that was seen with it, even if its client got no response.
+//! - Values are unique, if the caller ensures that. So if any client has seen a value, its write took effect,
+//!   at the revision that was seen with it, even if its client got no response.
 //!
 //! # How to use it
 //! ```
@@ -22,11 +29,13 @@
 //! history.finish(get, 20, Response { revision: 1, body: Body::Range(vec![]) });
 //! history.check(1_000_000).expect("the read may come before the write, for they overlap");
 //! ```
-//! All times are of one clock, in any unit. A request that is not finished has an unknown outcome; [`History::fail`] is for
-//! requests that certainly had no effect. A change by the cluster itself, such as the deletion of a key whose lease has
-//! expired, is recorded as a request with an unknown outcome. Serializable reads do not belong in a history.
+//! All times are of one clock, in any unit. A request that is not finished has an unknown outcome;
+//! [`History::fail`] is for requests that certainly had no effect. A change by the cluster itself, such as
+//! the deletion of a key whose lease has expired, is recorded as a request with an unknown outcome.
+//! Serializable reads do not belong in a history.
 //!
-//! [`search`] also accepts other models than etcd's keys. This crate has no dependencies, so it shares no code with the store.
+//! [`search`] also accepts other models than etcd's keys. This crate has no dependencies, so it shares no
+//! code with the store.
 
 mod display;
 mod model;
@@ -95,7 +104,8 @@ pub enum Target {
     CreateRevision(i64),
     /// The revision at which the key was last changed.
     ModRevision(i64),
-    /// The key's value. With orders other than [`Order::Equal`] and [`Order::NotEqual`], either result is accepted.
+    /// The key's value. With orders other than [`Order::Equal`] and [`Order::NotEqual`], either result is
+    /// accepted.
     Value(Vec<u8>),
 }
 
@@ -257,7 +267,8 @@ impl History {
         self.seen.insert((key.to_vec(), value.to_vec()), mod_revision);
     }
 
-    /// Records which keys changed at which revision. The caller guarantees that there were no other changes, which makes the search shorter.
+    /// Records which keys changed at which revision. The caller guarantees that there were no other changes,
+    /// which makes the search shorter.
     pub fn record_changes(&mut self, changes: impl IntoIterator<Item = (i64, Vec<u8>)>) {
         let all = self.all.get_or_insert_default();
         for (revision, key) in changes {
@@ -311,7 +322,8 @@ impl History {
         Ok(figures)
     }
 
-    /// Checks that a request which begins after the response to another does not get a lower revision, and that each write gets a new one.
+    /// Checks that a request which begins after the response to another does not get a lower revision, and
+    /// that each write gets a new one.
     fn check_revisions(&self) -> Result<(), Violation> {
         let completion = |id: usize| match &self.operations[id].outcome {
             Outcome::Completed { at, response } => Some((*at, response)),

@@ -1,6 +1,8 @@
 //! The sequential model of etcd's keys, against which the search tests each request.
 //!
-//! [`parts`] splits a history into [`Part`]s that share no key, and compiles each request to a [`Call`]. Keys and values become numbers, so that a step of the search is fast. The *floor* of a state is the highest revision that it has reached: no later call can have a lower one.
+//! [`parts`] splits a history into [`Part`]s that share no key, and compiles each request to a [`Call`]. Keys
+//! and values become numbers, so that a step of the search is fast. The *floor* of a state is the highest
+//! revision that it has reached: no later call can have a lower one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -107,7 +109,8 @@ pub(super) struct Part {
     pub(super) calls: Vec<Call>,
     /// The number of keys in this part.
     keys: usize,
-    /// The revisions at which keys of this part are known to have changed. If `complete` is set, each has all its changed keys.
+    /// The revisions at which keys of this part are known to have changed. If `complete` is set, each has all
+    /// its changed keys.
     changes: BTreeMap<i64, BTreeSet<u32>>,
     /// Whether the caller has recorded all changes, so that `changes` lacks none.
     complete: bool,
@@ -189,7 +192,9 @@ impl Model for Part {
 }
 
 impl Part {
-    /// The lowest possible revision of a write that got no response and was never seen: the first above `floor` that no known write has. Returns `None` if a known change of this part comes before that revision.
+    /// The lowest possible revision of a write that got no response and was never seen: the first above
+    /// `floor` that no known write has. Returns `None` if a known change of this part comes before that
+    /// revision.
     fn next_free_revision(&self, floor: i64) -> Option<i64> {
         let mut revision = floor.max(1) + 1;
         while self.known_revisions.contains(&revision) {
@@ -217,7 +222,8 @@ impl Part {
     }
 }
 
-/// Runs one operation, whose writes get the revision `at`. Calls `emit` with each resulting state that agrees with the response, and with whether the operation wrote something.
+/// Runs one operation, whose writes get the revision `at`. Calls `emit` with each resulting state that agrees
+/// with the response, and with whether the operation wrote something.
 fn run(
     state: State,
     op: &Op,
@@ -257,7 +263,8 @@ fn run(
     }
 }
 
-/// Runs the operations of a transaction's branch, starting at the index `from`. `wrote` is true if an earlier operation has written.
+/// Runs the operations of a transaction's branch, starting at the index `from`. `wrote` is true if an earlier
+/// operation has written.
 fn run_all<'a>(
     state: State,
     ops: &[Op],
@@ -328,7 +335,8 @@ fn run_simple(
     }
 }
 
-/// Whether a read of `keys` can return exactly `seen`. If so, the revisions in `seen` replace the lower bounds in the state.
+/// Whether a read of `keys` can return exactly `seen`. If so, the revisions in `seen` replace the lower
+/// bounds in the state.
 fn matches(state: &mut State, keys: &[u32], seen: &[Seen]) -> bool {
     let mut seen = seen.iter();
     for &key in keys {
@@ -511,7 +519,8 @@ impl Part {
         self
     }
 
-    /// Assigns the same equivalence class to calls without a response that have the same effect. Values that were never seen or compared count as one value.
+    /// Assigns the same equivalence class to calls without a response that have the same effect. Values that
+    /// were never seen or compared count as one value.
     fn number_equivalent(&mut self) {
         let mut known = BTreeSet::new();
         for call in &self.calls {

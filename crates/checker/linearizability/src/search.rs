@@ -1,6 +1,7 @@
 //! The backtracking search for a linearizable order of calls, for any [`Model`].
 //!
-//! A *call* is one request of the history, and is *placed* once it is in the order that the search is building. The *floor* of a state is its revision, below which no later call can be.
+//! A *call* is one request of the history, and is *placed* once it is in the order that the search is
+//! building. The *floor* of a state is its revision, below which no later call can be.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -18,13 +19,15 @@ pub trait Model {
     /// The state before the first call.
     fn start(&self) -> Self::State;
 
-    /// The possible states after the call with this index in `spans`. The result is empty if `state` does not allow the call's response.
+    /// The possible states after the call with this index in `spans`. The result is empty if `state` does not
+    /// allow the call's response.
     fn step(&self, state: &Self::State, call: usize) -> Vec<Self::State>;
 
     /// The data and the revision of a state.
     fn split(state: &Self::State) -> (Self::Data, i64);
 
-    /// True if every call that is possible at the revision `other` is possible at `floor`, with the same data.
+    /// True if every call that is possible at the revision `other` is possible at `floor`, with the same
+    /// data.
     fn allows_as_much(&self, floor: i64, other: i64) -> bool {
         floor == other
     }
@@ -77,7 +80,8 @@ struct Search<'a, M: Model> {
     placed: Vec<bool>,
     /// All calls in `completed` before this index are placed.
     first: usize,
-    /// The cache of visited states. Its key is a value of `marks` and the data. Its value lists the ways in which that state was reached.
+    /// The cache of visited states. Its key is a value of `marks` and the data. Its value lists the ways in
+    /// which that state was reached.
     visits: HashMap<(u128, M::Data), Vec<Visit>>,
     /// A fingerprint of the set of placed calls with a response: the XOR of the [`mark`] of each.
     marks: u128,
@@ -85,7 +89,9 @@ struct Search<'a, M: Model> {
     unknown_placed: Vec<u64>,
 }
 
-/// One way in which a state was reached: its revision, and the placed calls without a response. Reaching the same state with more of those calls placed, or at a later revision without a known change in between, allows nothing new.
+/// One way in which a state was reached: its revision, and the placed calls without a response. Reaching the
+/// same state with more of those calls placed, or at a later revision without a known change in between,
+/// allows nothing new.
 struct Visit {
     floor: i64,
     unknown_placed: Vec<u64>,
@@ -167,7 +173,9 @@ impl<M: Model> Search<'_, M> {
         self.first == self.completed.len()
     }
 
-    /// The calls that may come next: those that are not placed, and that no unplaced completed call precedes. Calls with known revisions come first, sorted by revision, since that is nearly always the right order.
+    /// The calls that may come next: those that are not placed, and that no unplaced completed call precedes.
+    /// Calls with known revisions come first, sorted by revision, since that is nearly always the right
+    /// order.
     fn candidates(&self) -> Vec<usize> {
         let mut limit = u64::MAX;
         let mut list = Vec::new();
@@ -202,7 +210,8 @@ impl<M: Model> Search<'_, M> {
         list
     }
 
-    /// Records a visit of this state. Returns false if an earlier visit already allowed everything that this one does.
+    /// Records a visit of this state. Returns false if an earlier visit already allowed everything that this
+    /// one does.
     fn is_new(&mut self, state: &M::State) -> bool {
         let (data, floor) = M::split(state);
         let visits = self.visits.entry((self.marks, data)).or_default();
@@ -246,7 +255,8 @@ impl<M: Model> Search<'_, M> {
     }
 }
 
-/// A pseudo-random number for each call. The XOR of these numbers differs between sets of calls, except with negligible probability.
+/// A pseudo-random number for each call. The XOR of these numbers differs between sets of calls, except with
+/// negligible probability.
 fn mark(call: usize) -> u128 {
     let half = |which: u8| {
         let mut hasher = DefaultHasher::new();

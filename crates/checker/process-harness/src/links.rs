@@ -1,8 +1,13 @@
 //! Links between members that can be cut, stalled and delayed without privileges.
 //!
-//! Each member advertises the address of a TCP proxy, its *front*, which forwards bytes to the real peer port. The member behind a front is its *owner*, and the member that connects to it is the *caller*. The front identifies the caller by the header `X-Server-From`, so each direction of a link can be set separately: bytes from member 0 to member 1 can be stalled while those from member 1 to member 0 pass, whichever of them has opened the connection.
+//! Each member advertises the address of a TCP proxy, its *front*, which forwards bytes to the real peer
+//! port. The member behind a front is its *owner*, and the member that connects to it is the *caller*. The
+//! front identifies the caller by the header `X-Server-From`, so each direction of a link can be set
+//! separately: bytes from member 0 to member 1 can be stalled while those from member 1 to member 0 pass,
+//! whichever of them has opened the connection.
 //!
-//! A [`Distance`] simulates latency and limited bandwidth. It is permanent, and faults come on top of it. TCP connections terminate at the front, so the handshake, slow start and packet loss are not simulated.
+//! A [`Distance`] simulates latency and limited bandwidth. It is permanent, and faults come on top of it. TCP
+//! connections terminate at the front, so the handshake, slow start and packet loss are not simulated.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -28,9 +33,11 @@ const LONGEST_HEAD: usize = 16 << 10;
 /// How far the members are from each other. The default adds nothing to loopback.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Distance {
-    /// The round-trip time of each member. The list repeats if there are more members. A link has the longer round trip of its two ends.
+    /// The round-trip time of each member. The list repeats if there are more members. A link has the longer
+    /// round trip of its two ends.
     pub round_trips: Vec<Duration>,
-    /// The bandwidth of each direction between two members, which all their connections share. `None` is unlimited.
+    /// The bandwidth of each direction between two members, which all their connections share. `None` is
+    /// unlimited.
     pub bits_per_second: Option<u64>,
 }
 
@@ -40,7 +47,8 @@ impl Distance {
         self.round_trips.iter().copied().max().unwrap_or_default()
     }
 
-    /// The timing flags that etcd recommends for this distance. The heartbeat interval is the longest round trip, but at least `shortest`. The election timeout is ten heartbeats.
+    /// The timing flags that etcd recommends for this distance. The heartbeat interval is the longest round
+    /// trip, but at least `shortest`. The election timeout is ten heartbeats.
     pub fn timeout_flags(&self, shortest: Duration) -> [String; 2] {
         let heartbeat = self.longest().max(shortest).as_millis();
         [format!("--heartbeat-interval={heartbeat}"), format!("--election-timeout={}", 10 * heartbeat)]
@@ -81,7 +89,8 @@ struct State {
 }
 
 impl State {
-    /// Reserves the bandwidth for `length` bytes. Returns when they will have been sent, and when they will arrive.
+    /// Reserves the bandwidth for `length` bytes. Returns when they will have been sent, and when they will
+    /// arrive.
     fn reserve(&self, (from, to): Direction, length: usize, now: Instant) -> (Instant, Instant) {
         let distance = &self.distance;
         let seconds = distance.bits_per_second.map_or(0.0, |rate| 8.0 * length as f64 / rate as f64);
@@ -96,7 +105,8 @@ impl State {
         let caller = caller.and_then(|id| self.indexes.get(&id).copied());
         let concerns = |&(from, to): &Direction| {
             let (near, far) = if inward { (to, from) } else { (from, to) };
-            // A caller that has not sent its id could be any member, so every fault on the owner's links applies to it.
+            // A caller that has not sent its id could be any member, so every fault on the owner's links
+            // applies to it.
             near == owner && caller.is_none_or(|caller| far == caller)
         };
         self.links
@@ -192,7 +202,8 @@ impl Links {
 async fn forward(caller: TcpStream, target: u16, owner: usize, state: watch::Receiver<State>) {
     let Ok(member) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await else { return };
     let _ = (caller.set_nodelay(true), member.set_nodelay(true));
-    // An unidentified caller counts as every member. So the link is checked only once the request has begun: otherwise, while one member is refused, the others could not reconnect to each other either.
+    // An unidentified caller counts as every member. So the link is checked only once the request has begun:
+    // otherwise, while one member is refused, the others could not reconnect to each other either.
     let mut head = vec![0; LONGEST_HEAD];
     let Ok(length) = caller.peek(&mut head).await else { return };
     let (from_caller, to_caller) = caller.into_split();
@@ -221,7 +232,8 @@ async fn wait_until_refused(owner: usize, caller_id: &OnceLock<u64>, mut state: 
     }
 }
 
-/// Sleeps on a blocking thread. Tokio's timer rounds up to milliseconds, which would double a short round trip, such as that between two availability zones.
+/// Sleeps on a blocking thread. Tokio's timer rounds up to milliseconds, which would double a short round
+/// trip, such as that between two availability zones.
 async fn sleep_until(time: Instant) {
     if time > Instant::now() {
         let sleep = move || std::thread::sleep(time.saturating_duration_since(Instant::now()));
@@ -272,7 +284,8 @@ impl Pump {
         let _ = tokio::try_join!(send, deliver);
     }
 
-    /// Reserves bandwidth on this connection's link. Unidentified callers share one link, which has the owner's round trip.
+    /// Reserves bandwidth on this connection's link. Unidentified callers share one link, which has the
+    /// owner's round trip.
     fn reserve(&self, length: usize) -> (Instant, Instant) {
         let state = self.state.borrow();
         let caller = self.caller_id.get().and_then(|id| state.indexes.get(id).copied()).unwrap_or(self.owner);
@@ -280,7 +293,8 @@ impl Pump {
         state.reserve(direction, length, Instant::now())
     }
 
-    /// Appends `more` to the request's `head`, and sets the caller's id once the header `X-Server-From` is complete.
+    /// Appends `more` to the request's `head`, and sets the caller's id once the header `X-Server-From` is
+    /// complete.
     fn read_caller_id(&self, head: &mut Vec<u8>, more: &[u8]) {
         const HEADER: &[u8] = b"x-server-from:";
         if head.len() > LONGEST_HEAD {
@@ -297,7 +311,8 @@ impl Pump {
         }
     }
 
-    /// Waits until the link lets bytes pass. Returns false if the link is refused, or if the [`Links`] were dropped.
+    /// Waits until the link lets bytes pass. Returns false if the link is refused, or if the [`Links`] were
+    /// dropped.
     async fn may_pass(&mut self) -> bool {
         loop {
             let link = self.state.borrow_and_update().between(

@@ -98,7 +98,8 @@ impl Member {
     }
 }
 
-/// The flags of a member whose URLs the caller chooses. `initial_cluster` has `name=URL` for each initial member.
+/// The flags of a member whose URLs the caller chooses. `initial_cluster` has `name=URL` for each initial
+/// member.
 pub fn member_flags(name: &str, data: &Path, client: &str, peer: &str, initial_cluster: &str) -> Vec<String> {
     usual_flags(name, data, [client; 2], [peer; 2], initial_cluster)
 }
@@ -124,7 +125,8 @@ fn usual_flags(
     flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect()
 }
 
-/// Returns the index of the leader in `statuses`, if all members report the same leader and term. Each status is a member's id, the id of its leader, and its term.
+/// Returns the index of the leader in `statuses`, if all members report the same leader and term. Each status
+/// is a member's id, the id of its leader, and its term.
 pub fn agreed_leader(statuses: &[(u64, u64, u64)]) -> Option<usize> {
     let &(_, leader, term) = statuses.first()?;
     let agree = statuses.iter().all(|&(_, other, at)| (other, at) == (leader, term));

@@ -1,6 +1,8 @@
 //! Reserves TCP ports for test servers, so that a port stays free while its server is down.
 //!
-//! The kernel may give a port of its ephemeral range to any outgoing connection, and a restarted server would then find its port in use. Reserved ports therefore lie below that range. Each has a locked file, which keeps other test processes from using it.
+//! The kernel may give a port of its ephemeral range to any outgoing connection, and a restarted server would
+//! then find its port in use. Reserved ports therefore lie below that range. Each has a locked file, which
+//! keeps other test processes from using it.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -50,7 +52,8 @@ impl Port {
         let Some(Ok(listener)) = port.lock.try_lock().ok().map(|()| TcpListener::bind(port.address())) else {
             return Ok(None);
         };
-        // The probe's listener is shut down, not just closed. A child that another thread is starting has copies of all descriptors until its `exec`, and would keep the port bound.
+        // The probe's listener is shut down, not just closed. A child that another thread is starting has
+        // copies of all descriptors until its `exec`, and would keep the port bound.
         let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
         Ok(Some(port))
     }
@@ -78,7 +81,8 @@ impl Port {
 
 impl Drop for Port {
     fn drop(&mut self) {
-        // Closing the file would not release the lock while a child that is being started has a copy of the descriptor.
+        // Closing the file would not release the lock while a child that is being started has a copy of the
+        // descriptor.
         let _ = self.lock.unlock();
     }
 }

@@ -1,9 +1,12 @@
 //! Starts, signals and kills the server processes of tests and benchmarks.
 //!
-//! Dropping a [`Process`] kills the server, also while a test panics. A test process that is killed drops nothing, and would leave its servers running. So on Linux, `setpriv` makes the kernel kill each server when its parent exits. For the kernel the parent is the *thread* that started the server, and a runtime's threads can exit early. One thread that lives as long as the test process therefore starts all servers.
+//! Dropping a [`Process`] kills the server, also while a test panics. A test process that is killed drops
+//! nothing, and would leave its servers running. So on Linux, `setpriv` makes the kernel kill each server
+//! when its parent exits. For the kernel the parent is the *thread* that started the server, and a runtime's
+//! threads can exit early. One thread that lives as long as the test process therefore starts all servers.
 //!
-//! A server writes its log straight to a file. That costs a benchmark no thread, and a test can read a line as soon as the
-//! server has written it.
+//! A server writes its log straight to a file. That costs a benchmark no thread, and a test can read a line
+//! as soon as the server has written it.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -24,7 +27,8 @@ use crate::TIMEOUT;
 const READY: [&str; 3] =
     ["ready to serve client requests", "ready to proxy client requests", "started gRPC proxy"];
 
-/// The description of a process, which can be started repeatedly. Its standard input is empty, and its standard output is discarded.
+/// The description of a process, which can be started repeatedly. Its standard input is empty, and its
+/// standard output is discarded.
 #[derive(Clone, Debug)]
 pub struct Launch {
     /// The executable.
@@ -38,7 +42,8 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// Wraps the command in a program such as `taskset`, which sets something up and then executes the rest of its arguments.
+    /// Wraps the command in a program such as `taskset`, which sets something up and then executes the rest
+    /// of its arguments.
     pub fn through(self, wrapper: &str, arguments: &[&str]) -> Self {
         let wrapper_arguments = arguments.iter().map(|&argument| argument.to_owned());
         let arguments =
@@ -51,7 +56,8 @@ impl Launch {
     /// # Errors
     /// Fails if the program does not exist, or if the log cannot be opened.
     pub fn spawn(&self) -> Result<Process> {
-        // Without this check `setpriv` would start, and a missing program would look like one that exited at once.
+        // Without this check `setpriv` would start, and a missing program would look like one that exited at
+        // once.
         if self.program.is_absolute() && !self.program.exists() {
             bail!("{} does not exist", self.program.display());
         }
@@ -72,14 +78,16 @@ impl Launch {
     }
 }
 
-/// A started server. It is killed and reaped when this value is dropped. Until then its process ID is not reused, even if it has exited.
+/// A started server. It is killed and reaped when this value is dropped. Until then its process ID is not
+/// reused, even if it has exited.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     log: File,
     /// The offset of this process's first line.
     log_start: u64,
-    /// Whether the log file outlives the process. If it does not, a test that panics prints the end of the log.
+    /// Whether the log file outlives the process. If it does not, a test that panics prints the end of the
+    /// log.
     keeps_log: bool,
 }
 
@@ -112,7 +120,8 @@ impl Process {
     /// Fails with the server's log if the server exits, or is not ready within `limit`.
     pub fn ready_when(&self, limit: Duration, mut is_ready: impl FnMut() -> bool) -> Result<()> {
         let settled = poll(limit, || {
-            // The exit status is read first, since a server may become ready and exit between two polls, and then counts as ready.
+            // The exit status is read first, since a server may become ready and exit between two polls, and
+            // then counts as ready.
             let status = self.ended();
             if is_ready() { Some(Ok(())) } else { status.map(Err) }
         });
@@ -199,7 +208,8 @@ impl Drop for Process {
     }
 }
 
-/// Calls `check` until it returns something. The pause grows with the wait, so that a measured time is at most 1 ms or 1% too long.
+/// Calls `check` until it returns something. The pause grows with the wait, so that a measured time is at
+/// most 1 ms or 1% too long.
 fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let begun = Instant::now();
     loop {
@@ -260,7 +270,8 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     let pid = Pid::from_raw(pid.try_into()?).context("a process has an id")?;
     kill_process(pid, signal)?;
     if signal == Signal::STOP {
-        // The process's other threads keep running until one has handled the signal, so this waits for the stop. `NOWAIT` leaves an exit status for the owner to collect.
+        // The process's other threads keep running until one has handled the signal, so this waits for the
+        // stop. `NOWAIT` leaves an exit status for the owner to collect.
         waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
     }
     Ok(())

@@ -2,7 +2,8 @@
 
 use std::fmt::Debug;
 
-/// A SplitMix64 generator: the same seed gives the same numbers on every machine. The field is the generator's state, which starts as the seed.
+/// A SplitMix64 generator: the same seed gives the same numbers on every machine. The field is the
+/// generator's state, which starts as the seed.
 #[derive(Clone, Debug)]
 pub struct Random(pub u64);
 
@@ -74,7 +75,8 @@ impl Random {
 mod tests {
     use super::*;
 
-    /// Tests and docs cite seeds, so the sequence must never change. The expected numbers are those of the published algorithm.
+    /// Tests and docs cite seeds, so the sequence must never change. The expected numbers are those of the
+    /// published algorithm.
     #[test]
     fn a_seed_gives_the_numbers_of_splitmix64() {
         let mut random = Random::new(1_234_567);

@@ -2,22 +2,32 @@
 //!
 //! **Problem.** Scripts, Helm charts and operators call `etcdctl` by name, and depend on what it prints.
 //!
-//! **Idea.** The server's binary has the same commands, flags, environment variables, output and exit codes. In a pipe the output is etcdctl's, byte for byte. A terminal also gets colours, progress and hints. `cairn` offers etcdctl's commands too, as *aliases* with a few more checks, beside commands of its own.
+//! **Idea.** The server's binary has the same commands, flags, environment variables, output and exit codes.
+//! In a pipe the output is etcdctl's, byte for byte. A terminal also gets colours, progress and hints.
+//! `cairn` offers etcdctl's commands too, as *aliases* with a few more checks, beside commands of its own.
 //!
 //! **Terms.**
 //!
-//! - A [`Call`] is a parsed command line, and a [`Failure`] is an error message with an exit code. A *family* is a command with subcommands.
-//! - A *printed command* is a command line that one command prints for the operator to run next, such as the one that resumes an undo.
-//! - A *replica* is a server that copies a cluster without being a member. A *standby* is a replica that is kept for promotion.
-//! - A *tenant* is a key prefix with its own quota. A *folder* is a key prefix that ends with a separator, usually a slash.
+//! - A [`Call`] is a parsed command line, and a [`Failure`] is an error message with an exit code. A *family*
+//!   is a command with subcommands.
+//! - A *printed command* is a command line that one command prints for the operator to run next, such as the
+//!   one that resumes an undo.
+//! - A *replica* is a server that copies a cluster without being a member. A *standby* is a replica that is
+//!   kept for promotion.
+//! - A *tenant* is a key prefix with its own quota. A *folder* is a key prefix that ends with a separator,
+//!   usually a slash.
 //! - An *overview* is the response to Cairn's `Overview` RPC, a more detailed status of one server.
-//! - A *link* is a connection to one server whose identity is known. An endpoint is *named* if it is in `--endpoints`.
+//! - A *link* is a connection to one server whose identity is known. An endpoint is *named* if it is in
+//!   `--endpoints`.
 //! - A *scan* contacts all members of a cluster. Its *anchor* is the server whose member list it uses.
-//! - A *fingerprint* is a checksum of a part of the history. It distinguishes a cluster from a *twin*: another cluster with the same IDs.
-//! - A *plan* lists what `undo` or `import` will write, with one *step* for each key. An undo restores the state at revision `to` (`--to`),
-//!   and reverts changes up to revision `seen` (`--seen`), at which the plan was made. Keys that were written after `seen` are left alone.
-//! - For Kubernetes' data, a *root* is an API server's `--etcd-prefix`, and a *definition* is a CustomResourceDefinition. A *container* is a
-//!   Namespace or a definition: deleting it deletes the objects in it. The *mark* is the write that sets an object's `deletionTimestamp`.
+//! - A *fingerprint* is a checksum of a part of the history. It distinguishes a cluster from a *twin*:
+//!   another cluster with the same IDs.
+//! - A *plan* lists what `undo` or `import` will write, with one *step* for each key. An undo restores the
+//!   state at revision `to` (`--to`), and reverts changes up to revision `seen` (`--seen`), at which the plan
+//!   was made. Keys that were written after `seen` are left alone.
+//! - For Kubernetes' data, a *root* is an API server's `--etcd-prefix`, and a *definition* is a
+//!   CustomResourceDefinition. A *container* is a Namespace or a definition: deleting it deletes the objects
+//!   in it. The *mark* is the write that sets an object's `deletionTimestamp`.
 //!
 //! **Layers.** A module uses only the modules below it in this table, which a test checks.
 //!

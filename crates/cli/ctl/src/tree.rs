@@ -1,6 +1,8 @@
 //! Finds the command that a command line names in a tree of commands, parses its flags, and runs it.
 //!
-//! Scripts read the error messages, so they keep etcd's two forms. After an invalid command line, a command that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command for files points to `--help`, as etcdutl does.
+//! Scripts read the error messages, so they keep etcd's two forms. After an invalid command line, a command
+//! that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command for files points to
+//! `--help`, as etcdutl does.
 
 use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
 use go_compat::flags::{FlagError, Flags};
@@ -75,7 +77,8 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     let path = inherited(&path);
     let command = path[path.len() - 1];
     let is_etcdctl = root.name() == "etcdctl";
-    // An unknown command is reported before the flags are parsed, because they belong to the command that was meant, and would cause a misleading error.
+    // An unknown command is reported before the flags are parsed, because they belong to the command that was
+    // meant, and would cause a misleading error.
     if let Some(word) = arguments(&path, &rest).first().map(|at| &rest[*at]) {
         if is_etcdctl && path.len() == 1 {
             return Err(unknown_to_etcdctl(word));
@@ -112,7 +115,8 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root, path })
 }
 
-/// Suggests where `cairn` has the subcommand `word` that a family lacks: in etcdctl's family of the same name, or at the top level.
+/// Suggests where `cairn` has the subcommand `word` that a family lacks: in etcdctl's family of the same
+/// name, or at the top level.
 fn elsewhere(path: &[&'static Command], word: &str) -> Option<String> {
     let [root, family] = path else { return None };
     if root.name() != "cairn" || family.run.is_some() {
@@ -132,7 +136,8 @@ fn ends_in_client(path: &[&'static Command]) -> bool {
 
 /// The failure for an invalid line.
 fn usage_failure(path: &[&'static Command], message: &str) -> Failure {
-    // For `check linearizability`, the exit code 1 means a violation, so an invalid command line needs another code.
+    // For `check linearizability`, the exit code 1 means a violation, so an invalid command line needs
+    // another code.
     let gives_verdict = path.last().is_some_and(|last| last.usage == linearizability::COMMAND.usage);
     let code = if gives_verdict { faulttest::NO_VERDICT } else { ERROR };
     match ends_in_client(path) {

@@ -169,7 +169,8 @@ fn converge(
         .to_owned())
 }
 
-/// Reads the goal, and each machine's files, from the folder. Except in a dry run, it also rewrites the derived files, which records their digests before any machine has them.
+/// Reads the goal, and each machine's files, from the folder. Except in a dry run, it also rewrites the
+/// derived files, which records their digests before any machine has them.
 fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>), Failure> {
     let mut folder = Folder::open(dir)?;
     let lists = folder.lists()?;
@@ -196,7 +197,8 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     if !call.flags.is_set("dry-run") {
         folder.write(&files)?;
     }
-    // The wanted settings always have the state `existing`. Only the step that creates the cluster installs `new`.
+    // The wanted settings always have the state `existing`. Only the step that creates the cluster installs
+    // `new`.
     let exists = folder.shared.get(STATE) == "existing";
     folder.shared.set(STATE, "existing");
     let mut configs = BTreeMap::new();
@@ -232,7 +234,8 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     Ok((goal, files))
 }
 
-/// Opens an SSH session to each machine, and locks the machine unless this is a dry run. The sessions are opened one after the other, since `ssh` may prompt the operator. Listed machines come before removed ones.
+/// Opens an SSH session to each machine, and locks the machine unless this is a dry run. The sessions are
+/// opened one after the other, since `ssh` may prompt the operator. Listed machines come before removed ones.
 fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
     let goal = real_world.goal;
     let run = files::random(2)?;
@@ -240,7 +243,8 @@ fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
     for host in goal.contacted() {
         let is_absent = goal.history.absent.contains(host);
         let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {
-            // A refused login at a removed, absent machine does not end the run, because its address may belong to another owner by now.
+            // A refused login at a removed, absent machine does not end the run, because its address may
+            // belong to another owner by now.
             Err(ssh::OpenError::Fatal(why)) if !is_absent => return Err(why),
             opened => opened.map_err(|error| error.to_string()),
         };

@@ -44,7 +44,8 @@ pub static COMMANDS: [Command; 5] = [
     revoke::REVOKE,
 ];
 
-/// Creates the certificate and its key. Returns the text with their file names, and with the flags that use them.
+/// Creates the certificate and its key. Returns the text with their file names, and with the flags that use
+/// them.
 fn run(call: &Call) -> Result<String, Failure> {
     let kind = call.name;
     let dir = call.flags.text("dir");
@@ -137,7 +138,8 @@ fn all_hosts(given: &[String]) -> Result<Vec<String>, Failure> {
     Ok(hosts)
 }
 
-/// Extracts the host from a name, an address, `host:port` or a URL. Returns `None` if no certificate can be valid for that host.
+/// Extracts the host from a name, an address, `host:port` or a URL. Returns `None` if no certificate can be
+/// valid for that host.
 pub(super) fn host(item: &str) -> Option<&str> {
     let item = item.trim();
     let authority = match item.split_once("://") {

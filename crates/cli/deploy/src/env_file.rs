@@ -1,4 +1,5 @@
-//! Parses files of variables as systemd's `EnvironmentFile=` does. Also corrects shell syntax that operators type into such files, and that systemd would misread, such as `export` and trailing comments.
+//! Parses files of variables as systemd's `EnvironmentFile=` does. Also corrects shell syntax that operators
+//! type into such files, and that systemd would misread, such as `export` and trailing comments.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -40,7 +41,8 @@ impl Assignment {
 
     /// Reads the value at the start of `text` into `self`, and returns how many bytes of `text` it occupies.
     fn read_value(&mut self, text: &str) -> usize {
-        // A quote opens a string only before the first unquoted (bare) character. `kept` is the length of the value without unquoted blanks at its end.
+        // A quote opens a string only before the first unquoted (bare) character. `kept` is the length of the
+        // value without unquoted blanks at its end.
         let mut chars = text.char_indices();
         let mut quote = None;
         let mut is_bare = false;
@@ -74,7 +76,8 @@ impl Assignment {
         end
     }
 
-    /// The value that the operator intended, without a trailing comment, and in a spelling that every release accepts. No error message shows a secret.
+    /// The value that the operator intended, without a trailing comment, and in a spelling that every release
+    /// accepts. No error message shows a secret.
     pub(crate) fn intended_value(&self) -> Result<String, String> {
         let name = &self.name;
         let flag = flag_of(&self.name);
@@ -152,7 +155,8 @@ pub(crate) fn line(name: &str, value: &str) -> String {
 pub(crate) fn corrected(text: &str) -> Result<String, (usize, String)> {
     let mut result = String::new();
     let mut end = 0;
-    // Before version 254, systemd continues a comment that ends with a backslash on the next line, so a space is added after the backslash.
+    // Before version 254, systemd continues a comment that ends with a backslash on the next line, so a space
+    // is added after the backslash.
     let comments = |text: &str| text.replace("\\\n", "\\ \n");
     for one in assignments(text) {
         let intended_value = one.intended_value().map_err(|why| (one.line, why))?;

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-/// The files of a machine that come from the CAs. A running server reloads them. Other code relies on this order: the two CAs, the certificates with their keys, and the two revocation lists, each time with the clients' first.
+/// The files of a machine that come from the CAs. A running server reloads them. Other code relies on this
+/// order: the two CAs, the certificates with their keys, and the two revocation lists, each time with the
+/// clients' first.
 pub(crate) const ISSUED: [&str; 8] =
     ["ca.crt", "peer-ca.crt", "server.crt", "server.key", "peer.crt", "peer.key", "ca.crl", "peer-ca.crl"];
 pub(crate) const SHARED: &str = "cluster.env";

@@ -1,6 +1,8 @@
 //! Reads and writes the cluster folder.
 //!
-//! The folder's state consists of `cluster.env`, the lines that the operator has added to each machine's `cairn.env`, the certificates with their record, and `machines.json`. Every run derives the other files from that state, so it also completes an interrupted run. Only files that change are written.
+//! The folder's state consists of `cluster.env`, the lines that the operator has added to each machine's
+//! `cairn.env`, the certificates with their record, and `machines.json`. Every run derives the other files
+//! from that state, so it also completes an interrupted run. Only files that change are written.
 
 mod check;
 pub(crate) mod texts;
@@ -45,12 +47,14 @@ pub(crate) struct FolderHistory {
     pub absent: BTreeSet<String>,
     /// The digests of the files that the folder has had for each machine, since all machines last matched it.
     pub written: BTreeMap<String, BTreeSet<String>>,
-    /// Whether all machines have ever matched the folder. Until then, they can have earlier certificates and lists of machines, which Cairn 0.5.0 did not record.
+    /// Whether all machines have ever matched the folder. Until then, they can have earlier certificates and
+    /// lists of machines, which Cairn 0.5.0 did not record.
     pub is_complete: bool,
     /// Whether `apply` has begun to create the cluster, and has not yet seen authentication enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_creating: bool,
-    /// The value of `cairn init --runbook-url`. It is not in `cluster.env`, because a change of that file restarts the members.
+    /// The value of `cairn init --runbook-url`. It is not in `cluster.env`, because a change of that file
+    /// restarts the members.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub runbook_url: String,
 }
@@ -80,7 +84,8 @@ impl Folder {
         Path::new(if is_inside { "." } else { call.flags.text("dir") })
     }
 
-    /// Locks and reads a folder, or begins a new one. Fails if one of the [`STATE`] files is lost, since the members would reject a replacement.
+    /// Locks and reads a folder, or begins a new one. Fails if one of the [`STATE`] files is lost, since the
+    /// members would reject a replacement.
     pub(crate) fn open(dir: &Path) -> Result<Folder, String> {
         let certs = std::path::absolute(dir).map_err(|error| format!("--dir: {error}"))?.join("certs");
         let record = Record::open(&certs, &files::machines(&certs))?;
@@ -105,7 +110,8 @@ impl Folder {
                 .map_err(|error| format!("{HISTORY} is damaged ({error}): {advice}, or delete it"))?,
         };
         let mut folder = Folder { dir: dir.to_owned(), certs, shared, history, record };
-        // The digests of the machines' files are recorded, because the operator may have copied these files to the machines by hand.
+        // The digests of the machines' files are recorded, because the operator may have copied these files
+        // to the machines by hand.
         for machine in files::machines(&folder.certs) {
             folder
                 .remember(&machine.file_name().unwrap_or_default().to_string_lossy(), &files::all(&machine)?);
@@ -125,7 +131,8 @@ impl Folder {
         self.record.is_revoked(&Owner::machine(host))
     }
 
-    /// Derives and checks the settings of `hosts`, with the shared files that they name. Also returns warnings.
+    /// Derives and checks the settings of `hosts`, with the shared files that they name. Also returns
+    /// warnings.
     pub(crate) fn settings(&self, hosts: &[String]) -> Result<(BTreeMap<String, Files>, String), String> {
         let [members, standbys] = self.lists()?;
         let mut warnings = BTreeSet::new();
@@ -179,7 +186,8 @@ impl Folder {
         [&mut members, &mut standbys]
             .iter_mut()
             .for_each(|list| list.retain(|host| machines.contains_key(host)));
-        // The paths in `client.env` differ in each copy of the folder. The file is rewritten only if they no longer work, or if the endpoints have changed.
+        // The paths in `client.env` differ in each copy of the folder. The file is rewritten only if they no
+        // longer work, or if the endpoints have changed.
         if self.client_setting("ETCDCTL_ENDPOINTS") != texts::endpoints(&members)
             || !Path::new(&self.client_setting("ETCDCTL_CACERT")).exists()
         {
@@ -223,7 +231,8 @@ impl Folder {
     }
 }
 
-/// Adds to the folder's `.gitignore` what must not be committed: snapshots, which have all data, and `client.env`, which has the paths of this copy.
+/// Adds to the folder's `.gitignore` what must not be committed: snapshots, which have all data, and
+/// `client.env`, which has the paths of this copy.
 pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
     let mut text = read(&dir.join(".gitignore"))?;
     for pattern in ["*.db", "*.db.part", "/client.env"] {
@@ -235,7 +244,8 @@ pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
     write(dir, ".gitignore", &text, PUBLIC)
 }
 
-/// A digest of settings that ignores their spelling, and `ETCD_INITIAL_CLUSTER_STATE`. The lists of machines are included only with `counts_lists`.
+/// A digest of settings that ignores their spelling, and `ETCD_INITIAL_CLUSTER_STATE`. The lists of machines
+/// are included only with `counts_lists`.
 pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
     let pairs = variables.iter().filter(|(name, _)| !uncounted(counts_lists).contains(&name.as_str()));
     digest(String::from_iter(pairs.map(|(name, value)| format!("{name}={value}\0"))).as_bytes())

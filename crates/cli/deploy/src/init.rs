@@ -145,7 +145,9 @@ fn hosts_in(words: &[String]) -> Result<Vec<String>, Failure> {
     parse_hosts(&words.join(",")).map_err(Failure::args)
 }
 
-/// Applies the hosts, `--standby`, `--remove` and `--promoted` to the folder's lists of machines. If hosts are given, they must include all current members; otherwise machines that were meant as a second cluster would join the first.
+/// Applies the hosts, `--standby`, `--remove` and `--promoted` to the folder's lists of machines. If hosts
+/// are given, they must include all current members; otherwise machines that were meant as a second cluster
+/// would join the first.
 fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
     let [mut members, mut standbys] = folder.lists()?;
     let dir = folder.dir.display();

@@ -1,16 +1,23 @@
 //! The commands that set up and change a cluster on machines with systemd: `init`, `cert` and `apply`.
 //!
-//! **Problem.** The right steps for a change depend on the state of the machines, and a wrong one can cost the quorum.
+//! **Problem.** The right steps for a change depend on the state of the machines, and a wrong one can cost
+//! the quorum.
 //!
-//! **Idea.** One directory, the *cluster folder* or just *the folder*, describes the cluster. `init` and `cert` change only that folder. `apply` observes the machines, and performs the next step that a pure function derives from the folder and these facts. It records no steps, so running it again resumes it.
+//! **Idea.** One directory, the *cluster folder* or just *the folder*, describes the cluster. `init` and
+//! `cert` change only that folder. `apply` observes the machines, and performs the next step that a pure
+//! function derives from the folder and these facts. It records no steps, so running it again resumes it.
 //!
 //! **Terms.**
 //!
-//! - A *machine* is identified by its *host*, a DNS name or an IP address. It is *listed* if the folder has it as a member or a standby. A
-//!   *standby* is a replica that copies the cluster without being a member, so that it can be promoted.
-//! - The *goal* is what the folder and the command line want. The *facts* are what `apply` has observed over SSH and at the client ports.
-//! - The *settings* are the variables in a machine's `cairn.env`. They derive from the folder's `cluster.env`. The *unit* is `cairn.service`.
-//! - There are two CAs, for clients (`ca`) and for peers (`peer-ca`), each with a revocation *list*. An array of two has the clients' first.
+//! - A *machine* is identified by its *host*, a DNS name or an IP address. It is *listed* if the folder has
+//!   it as a member or a standby. A *standby* is a replica that copies the cluster without being a member, so
+//!   that it can be promoted.
+//! - The *goal* is what the folder and the command line want. The *facts* are what `apply` has observed over
+//!   SSH and at the client ports.
+//! - The *settings* are the variables in a machine's `cairn.env`. They derive from the folder's
+//!   `cluster.env`. The *unit* is `cairn.service`.
+//! - There are two CAs, for clients (`ca`) and for peers (`peer-ca`), each with a revocation *list*. An array
+//!   of two has the clients' first.
 //! - The *share* is a directory for backups that all members mount.
 //!
 //! | module | what it does |

@@ -20,10 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the members' states are polled during such a wait.
 const POLL: Duration = Duration::from_millis(1);
 
-/// How long a removed member keeps running, so that it can respond to the request that removed it. etcd uses the same delay.
+/// How long a removed member keeps running, so that it can respond to the request that removed it. etcd uses
+/// the same delay.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
-/// The cluster's state as JSON. It is printed when the cluster is ready, and is the response to every control.
+/// The cluster's state as JSON. It is printed when the cluster is ready, and is the response to every
+/// control.
 #[derive(Debug, Serialize)]
 pub(crate) struct Status {
     /// The client URLs of all members.
@@ -109,7 +111,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a member, and waits until it has applied its own log and so knows the member list. The first start of a single member needs no such wait.
+    /// Starts a member, and waits until it has applied its own log and so knows the member list. The first
+    /// start of a single member needs no such wait.
     async fn start_node(&mut self, index: usize) -> Result<(), Error> {
         let initial_cluster: BTreeMap<_, _> =
             self.nodes.iter().map(|node| (node.name.clone(), vec![node.peer_url()])).collect();
@@ -160,7 +163,8 @@ impl Cluster {
         up.map(|process| process.handle.member().store().current_revision()).fold(self.revision, i64::max)
     }
 
-    /// Records what clients have done to the cluster, before a control can kill the only members that know it.
+    /// Records what clients have done to the cluster, before a control can kill the only members that know
+    /// it.
     fn observe(&mut self) {
         self.revision = self.revision();
         let removed: Vec<bool> = self.nodes.iter().map(|node| self.is_removed(node.id)).collect();
@@ -316,7 +320,8 @@ impl Cluster {
         })
     }
 
-    /// The index of a member: by name, `leader`, or `follower` for the first running member that does not lead.
+    /// The index of a member: by name, `leader`, or `follower` for the first running member that does not
+    /// lead.
     async fn find(&self, member: &str) -> Result<usize, Error> {
         let id = match member {
             "leader" => self.settled_leader().await?.0.id,
@@ -393,8 +398,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until the members have reacted to their faults. With a quorum, the running members then follow one leader and
-    /// have applied all committed entries. All other members that clients can reach know that they have no leader.
+    /// Waits until the members have reacted to their faults. With a quorum, the running members then follow
+    /// one leader and have applied all committed entries. All other members that clients can reach know that
+    /// they have no leader.
     async fn settle(&self) -> Result<(), Error> {
         loop {
             poll_until(|| self.leaders_are_settled()).await;
@@ -413,8 +419,8 @@ impl Cluster {
         }
     }
 
-    /// Whether every member that clients can reach has the leader that it should have. Shortens the election timeout of
-    /// those that still follow a leader that they cannot reach.
+    /// Whether every member that clients can reach has the leader that it should have. Shortens the election
+    /// timeout of those that still follow a leader that they cannot reach.
     fn leaders_are_settled(&self) -> bool {
         let has_quorum = self.has_quorum();
         let leader = self.leader().map(|(node, _)| node.id).filter(|_| has_quorum);
@@ -433,7 +439,8 @@ impl Cluster {
             if has_quorum && node.state == State::Running && is_running(follows) {
                 is_settled &= Some(follows) == leader;
             } else {
-                // Shorten the election timeout only if the member leads itself, or cannot reach its leader. Heartbeats of a reachable leader would reset the timeout anyway.
+                // Shorten the election timeout only if the member leads itself, or cannot reach its leader.
+                // Heartbeats of a reachable leader would reset the timeout anyway.
                 if follows == node.id || node.state != State::Running || !is_running(follows) {
                     process.controls().suspect_leader();
                 }

@@ -1,4 +1,5 @@
-//! The controls, which are the requests that a test sends to the control port, and how they are parsed from a URL.
+//! The controls, which are the requests that a test sends to the control port, and how they are parsed from a
+//! URL.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The control port. A request is `POST /NAME?PARAMETER=VALUE`, and the response is the cluster's status or `{"error": "..."}`.
+//! The control port. A request is `POST /NAME?PARAMETER=VALUE`, and the response is the cluster's status or
+//! `{"error": "..."}`.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! The throwaway cluster of `cairn dev`, and the controls with which a test injects faults.
 //!
-//! All members run in this process, started by `embed`, and talk over loopback TCP like any others. A separate HTTP port
-//! accepts the controls. The members' own ports do not have these routes, in this mode or any other.
+//! All members run in this process, started by `embed`, and talk over loopback TCP like any others. A
+//! separate HTTP port accepts the controls. The members' own ports do not have these routes, in this mode or
+//! any other.
 //!
-//! Controls run one at a time. Each returns only when a client can observe its effect: after a fault, when the remaining
-//! members have elected a leader and caught up, or have noticed that they lack a quorum. One effect is not awaited: a
-//! member that is resumed while its leader is partitioned can still read that leader's last heartbeats, and then reports a
-//! leader for up to two seconds.
+//! Controls run one at a time. Each returns only when a client can observe its effect: after a fault, when
+//! the remaining members have elected a leader and caught up, or have noticed that they lack a quorum. One
+//! effect is not awaited: a member that is resumed while its leader is partitioned can still read that
+//! leader's last heartbeats, and then reports a leader for up to two seconds.
 //!
 //! | module | contents |
 //! |---|---|
@@ -34,9 +35,9 @@ use crate::node::Port;
 /// The largest number of members.
 pub const MAX_MEMBERS: usize = 9;
 
-/// Starts a cluster, calls `ready` with its status as one line of JSON, and serves controls. Dropping the future stops the
-/// members and removes their data. The members listen for clients on consecutive ports from `first_port` on, or on
-/// free ports if that is 0.
+/// Starts a cluster, calls `ready` with its status as one line of JSON, and serves controls. Dropping the
+/// future stops the members and removes their data. The members listen for clients on consecutive ports from
+/// `first_port` on, or on free ports if that is 0.
 ///
 /// # Errors
 /// The cluster cannot start, `ready` fails, or a member fails.
@@ -48,7 +49,8 @@ pub async fn run(
     if !(1..=MAX_MEMBERS).contains(&members) {
         return Err(Error::Invalid(format!("--members must be between 1 and {MAX_MEMBERS}")));
     }
-    // The client ports are bound first, so that no randomly assigned port can be one that the user has chosen.
+    // The client ports are bound first, so that no randomly assigned port can be one that the user has
+    // chosen.
     let client_ports = Port::consecutive(first_port, members)?;
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(Error::io("bind the control port"))?;

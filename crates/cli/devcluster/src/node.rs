@@ -183,7 +183,8 @@ impl Node {
         self.peer.url()
     }
 
-    /// Starts the member with its data in a subdirectory of `directory`. `initial_cluster` has the peer URLs of all members.
+    /// Starts the member with its data in a subdirectory of `directory`. `initial_cluster` has the peer URLs
+    /// of all members.
     pub(crate) fn start(
         &mut self,
         directory: &Path,
@@ -210,9 +211,11 @@ impl Node {
             no_fsync: true,
             bcrypt_cost: BCRYPT_COST,
             scrub_interval: Duration::ZERO,
-            // All members are created together, so there is no need to check whether the others already know this one.
+            // All members are created together, so there is no need to check whether the others already know
+            // this one.
             bootstrap_timeout: Duration::ZERO,
-            // A restarted member without a quorum responds to probes at once. With a quorum the cluster waits until it is ready.
+            // A restarted member without a quorum responds to probes at once. With a quorum the cluster waits
+            // until it is ready.
             ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
             ..MemberConfig::new(directory.join(&self.name))
         };
@@ -237,7 +240,8 @@ impl Node {
         Ok(())
     }
 
-    /// Sets the member's state, and applies it to the connections and ports. A killed or removed member is stopped.
+    /// Sets the member's state, and applies it to the connections and ports. A killed or removed member is
+    /// stopped.
     pub(crate) fn set(&mut self, state: State) {
         self.state = state;
         self.switches.is_paused.store(state == State::Faulty(Fault::Paused), Ordering::Release);

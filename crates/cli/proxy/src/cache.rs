@@ -1,8 +1,12 @@
 //! Caches responses to serializable ranges.
 //!
-//! A serializable response may be stale, but a client must not see the revision go back. So a cached response is used only until this proxy has returned a newer revision for any read, write, compaction or watch. Writes through other endpoints are visible after [`MAX_AGE`] at most.
+//! A serializable response may be stale, but a client must not see the revision go back. So a cached response
+//! is used only until this proxy has returned a newer revision for any read, write, compaction or watch.
+//! Writes through other endpoints are visible after [`MAX_AGE`] at most.
 //!
-//! Responses to clients with credentials are not cached, because the cluster must check their permissions each time. Nor are reads of kept history (compacted revisions that `--keep-history` retains), which other clients must see as compacted.
+//! Responses to clients with credentials are not cached, because the cluster must check their permissions
+//! each time. Nor are reads of kept history (compacted revisions that `--keep-history` retains), which other
+//! clients must see as compacted.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -58,7 +62,8 @@ impl Cache {
         self.0.lock().generation
     }
 
-    /// Caches a response, unless the cache was cleared since `generation`. Returns the number of cached responses.
+    /// Caches a response, unless the cache was cleared since `generation`. Returns the number of cached
+    /// responses.
     pub(crate) fn put(&self, request: &Bytes, encoded: &Bytes, revision: i64, generation: u64) -> usize {
         self.put_at(request, encoded, revision, generation, Instant::now())
     }

@@ -21,7 +21,8 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Lists the proxies as members. The request is forwarded in any case, since the cluster checks the client's permission.
+    /// Lists the proxies as members. The request is forwarded in any case, since the cluster checks the
+    /// client's permission.
     pub(crate) async fn list(&self, metadata: &MetadataMap, request: Bytes) -> Result<Bytes, Status> {
         decode::<MemberListRequest>(request.clone())?;
         let response = self.upstream.pass(Method::MemberList, metadata, request).await?;

@@ -71,7 +71,8 @@ impl Discovery {
         Ok(Settings { tls: tls.expecting(self.domain.clone()), dial_timeout: LIMIT, ..Settings::default() })
     }
 
-    /// The reason if an endpoint is not trusted. Without a CA file, an HTTPS endpoint only has to accept a connection.
+    /// The reason if an endpoint is not trusted. Without a CA file, an HTTPS endpoint only has to accept a
+    /// connection.
     async fn validation_error(&self, settings: &Settings, url: &str) -> Option<String> {
         let Some(address) = url.strip_prefix("https://") else {
             return Some("the endpoint is insecure".to_owned());

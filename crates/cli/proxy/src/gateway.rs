@@ -1,6 +1,9 @@
 //! `gateway`: forwards TCP connections to a cluster, whatever their protocol.
 //!
-//! Each connection goes to an active endpoint. Endpoints from SRV records are chosen by weight among those with the best priority, and other endpoints in turn. An endpoint that fails to connect is inactive until it accepts a connection again, which is retried every `--retry-delay`. If all are inactive, each is tried for the client.
+//! Each connection goes to an active endpoint. Endpoints from SRV records are chosen by weight among those
+//! with the best priority, and other endpoints in turn. An endpoint that fails to connect is inactive until
+//! it accepts a connection again, which is retried every `--retry-delay`. If all are inactive, each is tried
+//! for the client.
 
 use std::io;
 use std::net::SocketAddr;
@@ -222,12 +225,13 @@ impl Remote {
     }
 }
 
-/// The index of the endpoint for a turn. In each round an endpoint gets as many turns as its weight, and one turn without a
-/// weight.
+/// The index of the endpoint for a turn. In each round an endpoint gets as many turns as its weight, and one
+/// turn without a weight.
 fn chosen(weights: &[u16], turn: usize) -> usize {
     let shares: Vec<usize> = weights.iter().map(|weight| usize::from(*weight).max(1)).collect();
     let round: usize = shares.iter().sum();
-    // Multiplying by 2^32 divided by the golden ratio spreads the turns, so that an endpoint with a high weight does not get them in a row.
+    // Multiplying by 2^32 divided by the golden ratio spreads the turns, so that an endpoint with a high
+    // weight does not get them in a row.
     const STRIDE: usize = 0x9e37_79b1;
     let mut place = if shares.iter().all(|share| *share == 1) {
         turn % round

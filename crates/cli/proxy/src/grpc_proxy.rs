@@ -279,7 +279,8 @@ impl Config {
         })))
     }
 
-    /// Reads the cluster's revision, so that a new proxy returns no response that is older than those of its predecessor.
+    /// Reads the cluster's revision, so that a new proxy returns no response that is older than those of its
+    /// predecessor.
     async fn recover_ordering(&self, services: &Services) {
         tracing::info!("waiting for linearized read from cluster to recover ordering");
         while let Err(error) = services.0.pages.read().await {
@@ -306,7 +307,8 @@ async fn serve<A: RequestHandler>(
     tokio::join!(queue_sender.accept(port, stopping), connections.serve(queue));
 }
 
-/// Connects a client on the calling thread. Unless `sync_interval` is zero, the client updates its endpoints from the member list at that interval.
+/// Connects a client on the calling thread. Unless `sync_interval` is zero, the client updates its endpoints
+/// from the member list at that interval.
 async fn connect(settings: &Settings, sync_interval: Duration) -> Result<Client, String> {
     let client = Client::connect(settings).await.map_err(|error| error.to_string())?;
     if !sync_interval.is_zero() {

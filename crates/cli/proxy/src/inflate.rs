@@ -1,4 +1,5 @@
-//! Decompresses the messages of a gzip-compressed call. A message may concatenate several gzip members (RFC 1952), and tonic's own decoder drops all but the first.
+//! Decompresses the messages of a gzip-compressed call. A message may concatenate several gzip members (RFC
+//! 1952), and tonic's own decoder drops all but the first.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
@@ -11,7 +12,8 @@ use transport::calls::gzip;
 /// The bytes before a message: whether it is compressed, and its length.
 const PREFIX: usize = 5;
 
-/// Wraps a request body so that it yields its messages uncompressed. A message with more than `limit` bytes in either form is an error.
+/// Wraps a request body so that it yields its messages uncompressed. A message with more than `limit` bytes
+/// in either form is an error.
 pub(crate) fn inflate_messages(
     body: impl hyper::body::Body<Data = Bytes, Error = std::io::Error> + Unpin + Send + 'static,
     limit: usize,

@@ -58,7 +58,8 @@ impl Ranges {
         Ok(response)
     }
 
-    /// Forwards a serializable range. With `in_order`, retries while the responding member is behind an earlier response.
+    /// Forwards a serializable range. With `in_order`, retries while the responding member is behind an
+    /// earlier response.
     async fn forward_serializable(
         &self,
         metadata: &MetadataMap,

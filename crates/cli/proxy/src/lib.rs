@@ -1,9 +1,10 @@
 //! Proxies for clusters of Cairn or etcd: `gateway` and `grpc-proxy`.
 //!
-//! **Problem.** Every client adds a connection, watches and reads to the cluster's load, and has to know the members' addresses.
+//! **Problem.** Every client adds a connection, watches and reads to the cluster's load, and has to know the
+//! members' addresses.
 //!
-//! **Idea.** `gateway` forwards bytes. `grpc-proxy` forwards RPCs without decoding them, with the client's metadata, so that
-//! the cluster checks permissions. It decodes only these requests:
+//! **Idea.** `gateway` forwards bytes. `grpc-proxy` forwards RPCs without decoding them, with the client's
+//! metadata, so that the cluster checks permissions. It decodes only these requests:
 //!
 //! | request | the proxy |
 //! |---|---|
@@ -89,7 +90,8 @@ impl Proxy {
         matches!(self, Proxy::Grpc(_))
     }
 
-    /// Serves until the process stops. The future is boxed, so that it is compiled in this crate, with its optimisations.
+    /// Serves until the process stops. The future is boxed, so that it is compiled in this crate, with its
+    /// optimisations.
     ///
     /// # Errors
     /// The proxy cannot start.

@@ -1,7 +1,7 @@
 //! `--namespace`: stores all keys of clients below a prefix that is invisible to them.
 //!
-//! Each key in a request gets the prefix, and each key in a response loses it, including the keys of locks and elections. Snapshots,
-//! hashes, users, roles and members have no namespace.
+//! Each key in a request gets the prefix, and each key in a response loses it, including the keys of locks
+//! and elections. Snapshots, hashes, users, roles and members have no namespace.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -63,7 +63,8 @@ impl Namespace {
     /// Adds the prefix to the keys of an encoded request.
     ///
     /// # Errors
-    /// The request is malformed, or a required key is empty. The proxy checks that itself, since the prefix would hide it from the cluster.
+    /// The request is malformed, or a required key is empty. The proxy checks that itself, since the prefix
+    /// would hide it from the cluster.
     pub(crate) fn request<Q: RequestWithKeys>(&self, request: Bytes) -> Result<Bytes, Status> {
         if self.is_none() {
             return Ok(request);

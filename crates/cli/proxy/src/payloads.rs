@@ -1,4 +1,5 @@
-//! `--experimental-enable-grpc-logging`: logs every request and response as JSON, without passwords and tokens.
+//! `--experimental-enable-grpc-logging`: logs every request and response as JSON, without passwords and
+//! tokens.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

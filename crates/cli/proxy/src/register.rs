@@ -1,7 +1,7 @@
 //! `--resolver-prefix`: registers the proxy for clients that use etcd's resolver for gRPC.
 //!
-//! An entry is a key `<prefix>/<address>` with a value for etcd's package `naming/endpoints`. Its lease is renewed as long as
-//! the proxy runs, and revoked when the proxy stops.
+//! An entry is a key `<prefix>/<address>` with a value for etcd's package `naming/endpoints`. Its lease is
+//! renewed as long as the proxy runs, and revoked when the proxy stops.
 
 use std::sync::Arc;
 use std::time::Duration;

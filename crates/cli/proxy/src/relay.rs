@@ -1,6 +1,8 @@
 //! Moves bytes between two sockets.
 //!
-//! Short messages are copied through a buffer. After a read that fills the buffer, bytes are spliced through a pipe instead, which avoids copying them to and from user space. A connection holds a pipe only while bytes are in it, and falls back to the buffer if no pipe is free.
+//! Short messages are copied through a buffer. After a read that fills the buffer, bytes are spliced through
+//! a pipe instead, which avoids copying them to and from user space. A connection holds a pipe only while
+//! bytes are in it, and falls back to the buffer if no pipe is free.
 
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::os::fd::AsFd as _;
@@ -14,7 +16,8 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 /// The most bytes of one read. A typical Kubernetes Pod object fits.
 const BUFFER: usize = 32 << 10;
 
-/// The number of pipes. Their descriptors count toward the files that the process reserves beside its connections.
+/// The number of pipes. Their descriptors count toward the files that the process reserves beside its
+/// connections.
 const PIPES: usize = 16;
 /// The bytes that each pipe holds.
 const PIPE_BYTES: usize = 1 << 20;
@@ -24,7 +27,8 @@ type Pipe = (PipeReader, PipeWriter);
 /// The empty pipes that all connections share.
 pub(crate) struct Relay(Mutex<Vec<Pipe>>);
 
-/// A borrowed pipe, which returns to the relay when this is dropped. If it may still hold bytes of its connection, a new pipe replaces it, so that they reach no other client.
+/// A borrowed pipe, which returns to the relay when this is dropped. If it may still hold bytes of its
+/// connection, a new pipe replaces it, so that they reach no other client.
 struct Lent<'a> {
     relay: &'a Relay,
     pipe: Option<Pipe>,

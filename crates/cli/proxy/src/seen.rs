@@ -1,4 +1,5 @@
-//! Tracks the newest revision in any response of this proxy. The cache and the watches use it, so that no client sees the revision go back.
+//! Tracks the newest revision in any response of this proxy. The cache and the watches use it, so that no
+//! client sees the revision go back.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -36,7 +37,8 @@ impl Seen {
         }
     }
 
-    /// Lowers the newest revision if a linearizable response is older than `before`, the newest revision before its request. That happens only if the cluster was restored from a backup.
+    /// Lowers the newest revision if a linearizable response is older than `before`, the newest revision
+    /// before its request. That happens only if the cluster was restored from a backup.
     pub(crate) fn correct(&self, header: &ResponseHeader, before: i64) {
         if header.revision < before {
             tracing::warn!(before, now = header.revision, "the cluster's revision has decreased");

@@ -1,6 +1,8 @@
 //! Routes the calls that `grpc-proxy` receives.
 //!
-//! Most messages are forwarded without being decoded, with their metadata, so that fields of later versions work. The methods whose messages the proxy has to change are listed in [`Services::serve_unary`] and [`Services::stream`].
+//! Most messages are forwarded without being decoded, with their metadata, so that fields of later versions
+//! work. The methods whose messages the proxy has to change are listed in [`Services::serve_unary`] and
+//! [`Services::stream`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +37,8 @@ use crate::watch::{self, Feeds};
 /// The only accepted compression. A compressed request gets a compressed response.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-/// Messages up to this size are read even if `--max-send-bytes` is less, so that the error has etcd's text (Go's figure).
+/// Messages up to this size are read even if `--max-send-bytes` is less, so that the error has etcd's text
+/// (Go's figure).
 const LEAST_LIMIT: usize = 4 << 20;
 
 /// Metadata of the connection, which are not passed on.
@@ -247,7 +250,8 @@ impl Services {
         }
     }
 
-    /// Completes when the proxy stops, with the error for calls that could wait forever, such as watches and locks. Clients treat that error like a lost connection.
+    /// Completes when the proxy stops, with the error for calls that could wait forever, such as watches and
+    /// locks. Clients treat that error like a lost connection.
     fn stop(&self) -> impl Future<Output = Status> + use<> {
         let mut stopped = self.0.stopped.clone();
         async move {

@@ -1,7 +1,8 @@
 //! The threads of `grpc-proxy`, each with its own connections to the cluster.
 //!
-//! A request passes through four tasks on its way to the cluster. On a runtime that steals work, each step would wake another
-//! thread. Here the thread that reads a request also forwards it, and [`executor_pool`] decides how many threads are in use.
+//! A request passes through four tasks on its way to the cluster. On a runtime that steals work, each step
+//! would wake another thread. Here the thread that reads a request also forwards it, and [`executor_pool`]
+//! decides how many threads are in use.
 
 use std::cell::OnceCell;
 use std::io;
@@ -22,8 +23,9 @@ pub(crate) fn client() -> Option<Client> {
     CLIENT.with(|client| client.get().cloned())
 }
 
-/// Runs `work` on the calling thread, which becomes the first of `threads`. Meanwhile it starts up to `most - 1` others as they are
-/// needed, and each calls `connect`. They have exited when this returns, and the caller must shut down its own runtime next.
+/// Runs `work` on the calling thread, which becomes the first of `threads`. Meanwhile it starts up to
+/// `most - 1` others as they are needed, and each calls `connect`. They have exited when this returns, and
+/// the caller must shut down its own runtime next.
 pub(crate) async fn beside(
     threads: Arc<Threads>,
     most: usize,
@@ -64,7 +66,8 @@ pub(crate) async fn beside(
         () = widen => {}
     }
     drop(stop);
-    // A task that has moved still uses the timers of its former runtime, so all threads are joined before any runtime is shut down.
+    // A task that has moved still uses the timers of its former runtime, so all threads are joined before any
+    // runtime is shut down.
     let runtimes: Vec<Runtime> = started.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect();
     runtimes.into_iter().for_each(Runtime::shutdown_background);
 }

@@ -103,7 +103,8 @@ impl Upstream {
     }
 }
 
-/// Converts the errors of a stream from the cluster. A status loses the metadata of the upstream connection. A broken connection becomes `Unavailable`, so that clients reopen the stream.
+/// Converts the errors of a stream from the cluster. A status loses the metadata of the upstream connection.
+/// A broken connection becomes `Unavailable`, so that clients reopen the stream.
 fn plain(responses: Streaming<Bytes>) -> MessageStream {
     let convert = |status: Status| match std::error::Error::source(&status) {
         Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),

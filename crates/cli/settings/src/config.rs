@@ -1,6 +1,9 @@
 //! The configuration of a member: flags, checked and typed.
 //!
-//! `load.rs` is the entry point, and `reading.rs` reads the sources. `Config::new` checks the values (`checks.rs`), and replaces placeholders, such as 0 for a default, by the effective values (`effective.rs`). It then fills each struct field from the flag of the same name (`flags/read.rs`). Nothing here changes a file.
+//! `load.rs` is the entry point, and `reading.rs` reads the sources. `Config::new` checks the values
+//! (`checks.rs`), and replaces placeholders, such as 0 for a default, by the effective values
+//! (`effective.rs`). It then fills each struct field from the flag of the same name (`flags/read.rs`).
+//! Nothing here changes a file.
 
 mod backups;
 mod checks;
@@ -43,7 +46,8 @@ use security::Security;
 use url::Url;
 pub use yaml::value::{ValueError, spelled};
 
-/// The settings of a member. Each field has the name of its flag, or holds the settings of another crate. Fields with `#[serde(skip)]` are not read from a single flag, and are set by `Config::new` or `load.rs`.
+/// The settings of a member. Each field has the name of its flag, or holds the settings of another crate.
+/// Fields with `#[serde(skip)]` are not read from a single flag, and are set by `Config::new` or `load.rs`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Config {
@@ -52,7 +56,8 @@ pub struct Config {
     /// The settings of the member's client ports.
     pub ports: web::Settings,
 
-    /// The listen URLs for peers. Every listen URL is the path of a Unix socket, or has a [`Url::socket_addr`].
+    /// The listen URLs for peers. Every listen URL is the path of a Unix socket, or has a
+    /// [`Url::socket_addr`].
     pub listen_peer_urls: Vec<Url>,
     /// The listen URLs for clients.
     pub listen_client_urls: Vec<Url>,
@@ -107,7 +112,8 @@ pub struct Config {
     pub log: logging::Options,
 }
 
-/// Where the flags came from. A few of etcd's rules depend on it: for example, a missing `advertise-client-urls` is an error only on the command line.
+/// Where the flags came from. A few of etcd's rules depend on it: for example, a missing
+/// `advertise-client-urls` is an error only on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// The command line and the environment.
@@ -151,7 +157,8 @@ const LOGGED: [&str; 26] = [
 ];
 
 impl Config {
-    /// Checks the flags in etcd's order. Also returns the line that etcd logs at the start, with the settings.
+    /// Checks the flags in etcd's order. Also returns the line that etcd logs at the start, with the
+    /// settings.
     ///
     /// # Errors
     /// etcd's message for the first invalid setting.

@@ -1,15 +1,16 @@
 //! The flags of the command line.
 //!
-//! One table (`table.rs`) lists all flags of etcd 3.7.5. The parsers of the command line, the environment and the
-//! configuration file use it, and so do `--help` and the documentation.
+//! One table (`table.rs`) lists all flags of etcd 3.7.5. The parsers of the command line, the environment and
+//! the configuration file use it, and so do `--help` and the documentation.
 //!
-//! Most flags are [`Status::Active`]. Flags for parts of etcd that Cairn does not have are [`Status::Accepted`], so
-//! that scripts written for etcd also start Cairn. A few are [`Status::Gone`]: etcd's help still lists them, but etcd
-//! rejects them, and so does Cairn. A flag is never accepted if ignoring it would break a guarantee that it promises.
+//! Most flags are [`Status::Active`]. Flags for parts of etcd that Cairn does not have are
+//! [`Status::Accepted`], so that scripts written for etcd also start Cairn. A few are [`Status::Gone`]:
+//! etcd's help still lists them, but etcd rejects them, and so does Cairn. A flag is never accepted if
+//! ignoring it would break a guarantee that it promises.
 //!
 //! **A new flag** is a row in the table, and a field of its name where it is used: in `server::Config`,
-//! `web::Settings`, or `Config` here (`read.rs`). Its variable, its key in the configuration file, `--help`, the man
-//! page and shell completion follow from the row.
+//! `web::Settings`, or `Config` here (`read.rs`). Its variable, its key in the configuration file, `--help`,
+//! the man page and shell completion follow from the row.
 
 pub mod nearest;
 pub(crate) mod number;
@@ -222,7 +223,8 @@ pub struct Given {
 impl Given {
     /// Sets a flag, or replaces its value.
     ///
-    /// As in etcd, an empty list of URLs counts as given but keeps the old URLs, and repeated feature gates accumulate.
+    /// As in etcd, an empty list of URLs counts as given but keeps the old URLs, and repeated feature gates
+    /// accumulate.
     pub fn set(&mut self, flag: &'static Flag, value: Value) {
         let value = match value {
             Value::Urls(urls) if urls.is_empty() => self.value(flag),
@@ -273,8 +275,8 @@ impl Given {
     }
 }
 
-/// Typed access by name. An unknown flag or a wrong type is a bug in this crate and panics. Every configuration reads
-/// all flags, so any test finds it.
+/// Typed access by name. An unknown flag or a wrong type is a bug in this crate and panics. Every
+/// configuration reads all flags, so any test finds it.
 impl Given {
     /// The flag or the setting of the configuration file with this name.
     pub fn flag(name: &str) -> &'static Flag {

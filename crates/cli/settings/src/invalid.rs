@@ -3,7 +3,8 @@
 /// Why settings are refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
-    /// The flags that the message is about, with the most likely cause first. There are none if no flag is at fault.
+    /// The flags that the message is about, with the most likely cause first. There are none if no flag is at
+    /// fault.
     pub flags: Vec<&'static str>,
     /// The message. It is etcd's, if etcd has one for the case.
     pub message: String,

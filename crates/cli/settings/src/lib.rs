@@ -1,8 +1,14 @@
-//! The settings of a member, read as etcd reads them. This crate starts nothing and prints nothing, so commands can use it to check settings too.
+//! The settings of a member, read as etcd reads them. This crate starts nothing and prints nothing, so
+//! commands can use it to check settings too.
 //!
-//! The command line, the `ETCD_*` variables or a YAML file are first parsed into a [`flags::Given`], which has the flags that were set and the defaults of all others. Those values are then checked, and converted into a [`config::Config`]. Errors copy etcd's messages where etcd has one. Warnings are collected as [`note::Note`]s, and logged later.
+//! The command line, the `ETCD_*` variables or a YAML file are first parsed into a [`flags::Given`], which
+//! has the flags that were set and the defaults of all others. Those values are then checked, and converted
+//! into a [`config::Config`]. Errors copy etcd's messages where etcd has one. Warnings are collected as
+//! [`note::Note`]s, and logged later.
 //!
-//! A *place* is a data directory together with its WAL directory. The same settings can mean different places for etcd, for a container image, or for an early release of Cairn. A start checks all of them, so that it never begins empty while its data are elsewhere.
+//! A *place* is a data directory together with its WAL directory. The same settings can mean different places
+//! for etcd, for a container image, or for an early release of Cairn. A start checks all of them, so that it
+//! never begins empty while its data are elsewhere.
 //!
 //! | module | what it does |
 //! |---|---|

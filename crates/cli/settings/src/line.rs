@@ -38,12 +38,15 @@ pub struct Line {
     pub program: Program,
     /// The program's name or path, and then its arguments.
     pub words: Vec<String>,
-    /// Set if releases up to 0.5.0 mistook the first argument for this program's name and dropped it, as in `cairn --data-dir=/var/lib/etcd`.
+    /// Set if releases up to 0.5.0 mistook the first argument for this program's name and dropped it, as in
+    /// `cairn --data-dir=/var/lib/etcd`.
     misread_as: Option<Program>,
 }
 
 impl Line {
-    /// Parses a command line. A container image has an entry point, so the first argument may name the program again: `IMAGE /usr/local/bin/etcd --name s1`. That path need not exist, since it may come from another image. A flag or a directory never names a program.
+    /// Parses a command line. A container image has an entry point, so the first argument may name the
+    /// program again: `IMAGE /usr/local/bin/etcd --name s1`. That path need not exist, since it may come from
+    /// another image. A flag or a directory never names a program.
     pub fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Line {
         let [called, named] = [0, 1].map(|at| words.get(at).and_then(|word| Program::named(word)));
         let named = called.filter(Program::is_server).and(named);
@@ -65,7 +68,8 @@ impl Line {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// The line as releases up to 0.5.0 read it, if that differs. It is used only to find a member that they have created elsewhere.
+    /// The line as releases up to 0.5.0 read it, if that differs. It is used only to find a member that they
+    /// have created elsewhere.
     pub(crate) fn misread(&self) -> Option<Line> {
         Some(Line { program: self.misread_as?, words: self.arguments().to_vec(), misread_as: None })
     }

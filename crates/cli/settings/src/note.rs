@@ -1,4 +1,5 @@
-//! Log messages as values, which are written once the log is started. The configuration decides where and how to log, but reading the configuration already produces messages.
+//! Log messages as values, which are written once the log is started. The configuration decides where and how
+//! to log, but reading the configuration already produces messages.
 
 use std::panic::Location;
 

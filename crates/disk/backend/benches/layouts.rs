@@ -13,10 +13,10 @@
 //! | 10,000 | 1.66, 1.64 | 1.03, 1.02 | 1.04, 1.01 | 1.02, 1.01 |
 //! | 1,000,000 | 1.31, 1.07 | 1.02, 1.01 | 1.01, 1.00 | 1.01, 1.00 |
 //!
-//! Blocks inside redb come within a hundredth of a file of their own, and need neither its syncs nor its recovery: rows and
-//! values become durable in one transaction, and a reader's snapshot covers both. A small block means that reading one
-//! value of 2,000 bytes reads 8 KiB and not 64. redb offers no larger pages. Values of up to 511 bytes stay in their rows,
-//! where a page holds many.
+//! Blocks inside redb come within a hundredth of a file of their own, and need neither its syncs nor its
+//! recovery: rows and values become durable in one transaction, and a reader's snapshot covers both. A small
+//! block means that reading one value of 2,000 bytes reads 8 KiB and not 64. redb offers no larger pages.
+//! Values of up to 511 bytes stay in their rows, where a page holds many.
 
 #![allow(clippy::unwrap_used)]
 

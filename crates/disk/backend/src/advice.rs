@@ -6,7 +6,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-/// The bytes that are read ahead in one call. If they are partly cached, the kernel reads all missing pages at once, so this must be small.
+/// The bytes that are read ahead in one call. If they are partly cached, the kernel reads all missing pages
+/// at once, so this must be small.
 const READ_BYTES: usize = 64 << 10;
 
 /// Bytes that are skipped together if they are cached already.
@@ -37,7 +38,8 @@ fn advise(file: &File, scattered: bool) {
 
 /// Reads a file sequentially into the page cache, before its pages are read in another order.
 pub(crate) fn read_ahead(file: File) -> io::Result<()> {
-    // With its own read-ahead, the kernel would cache many pages as one folio. Changing one page later would then count as writing all.
+    // With its own read-ahead, the kernel would cache many pages as one folio. Changing one page later would
+    // then count as writing all.
     advise(&file, true);
     let mut buffer = vec![0; READ_BYTES];
     let disk = Disk::of(&file);

@@ -34,7 +34,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// For how long a commit gives way to clients before it continues at full speed. On a disk with slow syncs, a longer commit would look like a disk that hangs.
+/// For how long a commit gives way to clients before it continues at full speed. On a disk with slow syncs, a
+/// longer commit would look like a disk that hangs.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A handle to the store, which clones share. Dropping the last one does not flush.
@@ -83,7 +84,8 @@ pub(crate) struct Shared {
     /// Whether the last process ended during a defragmentation.
     pub(crate) was_copying: bool,
     pub(crate) flush_signal: FlushSignal,
-    /// Views and exports hold it too. It is the last field in each, so it outlives the database: see [`Closing`].
+    /// Views and exports hold it too. It is the last field in each, so it outlives the database: see
+    /// [`Closing`].
     pub(crate) health: Arc<Health>,
 }
 
@@ -340,7 +342,8 @@ impl Backend {
         }
     }
 
-    /// A number that identifies the commit for which a flush is waiting, if there is one. If the number does not change over time, the disk hangs.
+    /// A number that identifies the commit for which a flush is waiting, if there is one. If the number does
+    /// not change over time, the disk hangs.
     pub fn commit_in_progress(&self) -> Option<u64> {
         Some(self.shared.commit_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
     }
@@ -446,7 +449,8 @@ impl Backend {
         Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
     }
 
-    /// Records a client's read, so that background work slows down. A caller that serves the read from its own cache calls this instead of [`Backend::view`].
+    /// Records a client's read, so that background work slows down. A caller that serves the read from its
+    /// own cache calls this instead of [`Backend::view`].
     ///
     /// # Errors
     /// If the store has failed.
@@ -561,7 +565,8 @@ impl Backend {
         self.shared.clients.pace()
     }
 
-    /// Sets the disk of the WAL; later calls are ignored. Until then, background work assumes that every disk is the WAL's.
+    /// Sets the disk of the WAL; later calls are ignored. Until then, background work assumes that every disk
+    /// is the WAL's.
     pub fn set_wal_disk(&self, disk: Disk) {
         self.shared.clients.set_wal(disk);
     }
@@ -579,7 +584,8 @@ impl Backend {
 }
 
 impl Shared {
-    /// Limits how long a thread that holds `writer` gives way, since it blocks flushes. The thread runs at full speed after [`COMMIT_PATIENCE`], or once the buffer holds enough for two flushes.
+    /// Limits how long a thread that holds `writer` gives way, since it blocks flushes. The thread runs at
+    /// full speed after [`COMMIT_PATIENCE`], or once the buffer holds enough for two flushes.
     pub(crate) fn hurry_for_flushes(&self) -> GivingWay {
         let two_flushes = self.options.flush_bytes.saturating_mul(2);
         Pace::current().hurry_after(COMMIT_PATIENCE).hurry_at(&self.buffered, two_flushes).enter()

@@ -1,6 +1,8 @@
-//! Writes the body of a snapshot into an empty store. The calling thread reads and checks the body, and a second thread commits it in chunks.
+//! Writes the body of a snapshot into an empty store. The calling thread reads and checks the body, and a
+//! second thread commits it in chunks.
 //!
-//! A body consists of *pairs*: the keys and values of etcd's buckets. Its *position* is the index and term of its last applied entry.
+//! A body consists of *pairs*: the keys and values of etcd's buckets. Its *position* is the index and term of
+//! its last applied entry.
 
 use crate::Options;
 use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET, Verifier};
@@ -128,7 +130,9 @@ impl Filling {
         Ok(())
     }
 
-    /// Writes the last chunk and makes the store durable. The body's position must be `at`, if that is given. Only the last chunk stores the position `to`, so an incomplete store has none. Returns the live bytes and the key of the last row.
+    /// Writes the last chunk and makes the store durable. The body's position must be `at`, if that is given.
+    /// Only the last chunk stores the position `to`, so an incomplete store has none. Returns the live bytes
+    /// and the key of the last row.
     pub(crate) fn finish(
         &mut self,
         (database, medium): (&Database, &Medium),
@@ -213,7 +217,8 @@ struct Position {
 }
 
 impl Position {
-    /// Records an entry of the bucket `meta` if it describes the position or the storage version. Returns false for any other entry, which the caller then stores.
+    /// Records an entry of the bucket `meta` if it describes the position or the storage version. Returns
+    /// false for any other entry, which the caller then stores.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
         let number = |name| match open::number(name, Some(value)) {
             Err(error) => Err(refused(error.to_string())),
@@ -228,7 +233,8 @@ impl Position {
         Ok(true)
     }
 
-    /// Checks that the body is at the position `at`. Otherwise entries would be skipped or applied twice. etcd before 3.5 stored no term.
+    /// Checks that the body is at the position `at`. Otherwise entries would be skipped or applied twice.
+    /// etcd before 3.5 stored no term.
     fn check(&self, at: &Consistent) -> Result<(), Error> {
         let index = self.index.unwrap_or(0);
         let term = self.term.unwrap_or(at.term);

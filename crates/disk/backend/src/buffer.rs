@@ -32,7 +32,8 @@ pub(crate) type Batch = u64;
 struct BatchRow {
     batch: Batch,
     row: Row,
-    /// For a deletion of many keys, all its tombstones. They share this one entry of the skip list, and `row` is the last of them.
+    /// For a deletion of many keys, all its tombstones. They share this one entry of the skip list, and `row`
+    /// is the last of them.
     packed: Option<Arc<dyn Tombstones>>,
 }
 
@@ -230,7 +231,8 @@ impl Queue {
         self.count(1, memory, disk)
     }
 
-    /// Adds the tombstones of one deletion, which need `disk` bytes, to the open batch. Returns their bytes in memory and on disk.
+    /// Adds the tombstones of one deletion, which need `disk` bytes, to the open batch. Returns their bytes
+    /// in memory and on disk.
     pub(crate) fn insert_packed(&mut self, packed: Arc<dyn Tombstones>, disk: u64) -> (usize, u64) {
         let rows = packed.count();
         let memory = packed.memory() + ROW_OVERHEAD;

@@ -1,11 +1,12 @@
 //! Reads that fail instead of waiting for the disk, for threads that serve many clients.
 //!
-//! Within [`without_waiting`], a read of a [`View`](crate::View) that needs the disk returns [`Error::Uncached`](crate::Error::Uncached), and the store stays
-//! open. The caller repeats it on another thread.
+//! Within [`without_waiting`], a read of a [`View`](crate::View) that needs the disk returns
+//! [`Error::Uncached`](crate::Error::Uncached), and the store stays open. The caller repeats it on another
+//! thread.
 //!
-//! redb closes a database after any error of its medium. So the medium reports a miss by unwinding the stack, up to the view. redb holds
-//! only a shared lock at that point, and has changed nothing. The unwinding begins and ends in this file: other code sees a [`Miss`].
-//! A program that cannot unwind waits for the disk.
+//! redb closes a database after any error of its medium. So the medium reports a miss by unwinding the stack,
+//! up to the view. redb holds only a shared lock at that point, and has changed nothing. The unwinding begins
+//! and ends in this file: other code sees a [`Miss`]. A program that cannot unwind waits for the disk.
 
 use std::cell::Cell;
 use std::io;
@@ -16,20 +17,23 @@ use platform::CachedFile;
 /// The caches that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caches {
-    /// Only in the memory of the process. A miss in the page cache starts a read, which waits if the device's queue is full.
+    /// Only in the memory of the process. A miss in the page cache starts a read, which waits if the device's
+    /// queue is full.
     Own,
     /// Also in the page cache.
     All,
 }
 
-/// A read needed a page that the caches lack. It has changed nothing, and can be repeated on a thread that may wait.
+/// A read needed a page that the caches lack. It has changed nothing, and can be repeated on a thread that
+/// may wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Miss;
 
 thread_local! {
     /// Set within `without_waiting`.
     static WANTED: Cell<Option<Caches>> = const { Cell::new(None) };
-    /// A copy of `WANTED` that is set only within [`catch`], so that no miss unwinds where nothing would catch it.
+    /// A copy of `WANTED` that is set only within [`catch`], so that no miss unwinds where nothing would
+    /// catch it.
     static ALLOWED: Cell<Option<Caches>> = const { Cell::new(None) };
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
@@ -62,8 +66,8 @@ pub fn if_cached<T>(caches: Caches, read: impl FnOnce() -> T) -> Result<T, Miss>
     if HAS_MISSED.get() { Err(Miss) } else { Ok(result) }
 }
 
-/// Whether the read that calls a medium may wait. If not, a [custom](crate::Storage::Custom) medium reports a miss as
-/// [`io::ErrorKind::WouldBlock`].
+/// Whether the read that calls a medium may wait. If not, a [custom](crate::Storage::Custom) medium reports a
+/// miss as [`io::ErrorKind::WouldBlock`].
 pub fn may_wait() -> bool {
     ALLOWED.get().is_none()
 }
@@ -80,7 +84,8 @@ pub(crate) fn catch<T>(read: impl FnOnce() -> T) -> Result<T, Miss> {
     })
 }
 
-/// Fills `out` from the `medium`, or from the page cache of its `file` if this thread must not wait. A miss unwinds to [`catch`].
+/// Fills `out` from the `medium`, or from the page cache of its `file` if this thread must not wait. A miss
+/// unwinds to [`catch`].
 pub(crate) fn read(
     file: Option<&CachedFile>,
     offset: u64,

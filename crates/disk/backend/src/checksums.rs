@@ -1,8 +1,12 @@
 //! Checks every page that redb reads from its file, before redb sees it.
 //!
-//! A page was either written by this process, or was in the file when it was opened. For a written page, the checksum is recorded at the write. For an older page, its parent has a *link* with the checksum (`page.rs`). redb can only find a page through its parent, so that link has already been read and checked.
+//! A page was either written by this process, or was in the file when it was opened. For a written page, the
+//! checksum is recorded at the write. For an older page, its parent has a *link* with the checksum
+//! (`page.rs`). redb can only find a page through its parent, so that link has already been read and checked.
 //!
-//! So whichever operation first reads a damaged page fails: a start, a read, a flush or a copy. Damage never hides rows, and never gets a new, valid checksum by being copied. This needs no additional read, no change of the file's format, and eight bytes of memory per page.
+//! So whichever operation first reads a damaged page fails: a start, a read, a flush or a copy. Damage never
+//! hides rows, and never gets a new, valid checksum by being copied. This needs no additional read, no change
+//! of the file's format, and eight bytes of memory per page.
 
 use crate::page::{Damage, Header, Layout, Link, PAGE, Page};
 use parking_lot::RwLock;

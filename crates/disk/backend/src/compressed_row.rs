@@ -1,6 +1,8 @@
 //! A compressed row in a snapshot of Cairn's own format (`pairs.rs`).
 //!
-//! The row is sent as it is stored: the length of its zstd frame (u32), the frame, and the encoded row. The receiver decompresses it, so that damage is not copied. If the receiver uses compression too, it stores the same frame, and the sender's dictionaries with it.
+//! The row is sent as it is stored: the length of its zstd frame (u32), the frame, and the encoded row. The
+//! receiver decompresses it, so that damage is not copied. If the receiver uses compression too, it stores
+//! the same frame, and the sender's dictionaries with it.
 
 use crate::dictionaries::{MAX_DICTIONARIES, NO_DICTIONARY, decompress};
 use crate::error::Error;

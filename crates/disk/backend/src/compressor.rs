@@ -1,8 +1,9 @@
 //! Compresses long values one by one with zstd, and trains the dictionaries for that.
 //!
 //! Most of what a Kubernetes object repeats is in other objects, so the gain comes from the dictionary. The
-//! compressor samples what it is given. Whenever it has [`Options::sample_bytes`], it trains a dictionary, and
-//! stores it if it is clearly better on samples that it was not trained on. Samples are then taken more rarely.
+//! compressor samples what it is given. Whenever it has [`Options::sample_bytes`], it trains a dictionary,
+//! and stores it if it is clearly better on samples that it was not trained on. Samples are then taken more
+//! rarely.
 //!
 //! Samples and dictionaries contain user data. So a compressor belongs to one file, and a defragmentation's
 //! copy begins with a new one, which sees live rows only.
@@ -33,7 +34,8 @@ pub(crate) struct Compressor {
     context: CCtx<'static>,
     /// The last compressed value.
     frame: Vec<u8>,
-    /// The newest dictionary, once it has been read. It is certain to be in the store, since no commit follows a failed one.
+    /// The newest dictionary, once it has been read. It is certain to be in the store, since no commit
+    /// follows a failed one.
     newest: Option<Dictionary>,
     samples: Vec<Vec<u8>>,
     sampled_bytes: usize,
@@ -91,7 +93,8 @@ impl Compressor {
         Ok(is_clearly_less(length, value.len()).then_some((number, &self.frame[..])))
     }
 
-    /// Compresses `value` into `self.frame`. Returns the length of the frame, or that of the value if zstd fails.
+    /// Compresses `value` into `self.frame`. Returns the length of the frame, or that of the value if zstd
+    /// fails.
     fn fill_frame(&mut self, dictionary: &Dictionary, value: &[u8]) -> usize {
         self.frame.clear();
         self.frame.reserve(compress_bound(value.len()));
@@ -146,7 +149,8 @@ fn is_clearly_less(new: usize, old: usize) -> bool {
     new < old - old / 8
 }
 
-/// Whether a value seems to be encrypted or compressed already, at a cost that does not depend on its length. 256 random bytes have 162 ± 5 distinct values, while text has fewer than 100.
+/// Whether a value seems to be encrypted or compressed already, at a cost that does not depend on its length.
+/// 256 random bytes have 162 ± 5 distinct values, while text has fewer than 100.
 fn looks_random(value: &[u8]) -> bool {
     let mut is_seen = [false; 256];
     for byte in value.iter().step_by((value.len() / 256).max(1)).take(256) {

@@ -45,7 +45,9 @@ const ROUNDS: usize = 16;
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
-/// redb compacts a copy only if it has at most this many live bytes. Compacting reads all pages several times, which costs as much as the copy. It frees only a few pages, since the unused end of a file occupies no blocks anyway.
+/// redb compacts a copy only if it has at most this many live bytes. Compacting reads all pages several
+/// times, which costs as much as the copy. It frees only a few pages, since the unused end of a file occupies
+/// no blocks anyway.
 const MAX_TRUNCATED: u64 = 8 << 20;
 
 /// Free space up to this size is ignored.
@@ -72,7 +74,9 @@ impl StoreFile<'_> {
     /// end. Does nothing if the store is on a custom disk.
     ///
     /// # Errors
-    /// [`Error::Busy`] if another defragmentation is running or a received snapshot is being installed. [`Error::Storage`] if the copy fails, for example because the disk is full; the old file then stays in use. A failure to read the old file, or one after the rename, closes the store.
+    /// [`Error::Busy`] if another defragmentation is running or a received snapshot is being installed.
+    /// [`Error::Storage`] if the copy fails, for example because the disk is full; the old file then stays in
+    /// use. A failure to read the old file, or one after the rename, closes the store.
     pub fn defragment(&self) -> Result<(), Error> {
         // Clients keep writing during the copy, so it leaves a part of the free space for them.
         let free =
@@ -90,14 +94,14 @@ impl StoreFile<'_> {
             && self.0.shared.health.guard(|| open::has_old_format_rows(durable.transaction()))?)
     }
 
-    /// As [`defragment`](StoreFile::defragment). Both convert a store of the previous format, and then compare the
-    /// hashes of copy and original before the rename. `progress` receives the number of copied rows and of
-    /// all rows. After a crash the original still exists, and the next call starts again. The copy is given up
-    /// when only `reserve` bytes of the disk are free.
+    /// As [`defragment`](StoreFile::defragment). Both convert a store of the previous format, and then
+    /// compare the hashes of copy and original before the rename. `progress` receives the number of copied
+    /// rows and of all rows. After a crash the original still exists, and the next call starts again. The
+    /// copy is given up when only `reserve` bytes of the disk are free.
     ///
     /// # Errors
-    /// As [`defragment`](StoreFile::defragment), and [`Error::Corrupt`] if the hashes differ; the original then
-    /// stays in use.
+    /// As [`defragment`](StoreFile::defragment), and [`Error::Corrupt`] if the hashes differ; the original
+    /// then stays in use.
     pub fn defragment_with_progress(
         &self,
         reserve: Option<u64>,
@@ -137,7 +141,8 @@ impl StoreFile<'_> {
         self.0.shared.was_copying
     }
 
-    /// The memory of a defragmentation, in bytes: a second cache, a chunk, the pages of two, and the checksums of the copy.
+    /// The memory of a defragmentation, in bytes: a second cache, a chunk, the pages of two, and the
+    /// checksums of the copy.
     pub fn defragment_memory(&self) -> usize {
         let options = self.0.shared.options;
         let training = if options.compresses { 2 * options.sample_bytes + TRAINING_BYTES } else { 0 };
@@ -155,13 +160,14 @@ impl StoreFile<'_> {
         Duration::from_nanos(self.0.shared.defragment_blocked.load(Ordering::Relaxed))
     }
 
-    /// The part of [`Backend::size`] that is in use. The rest is free for new data, or for the file system after
-    /// a defragmentation.
+    /// The part of [`Backend::size`] that is in use. The rest is free for new data, or for the file system
+    /// after a defragmentation.
     pub fn bytes_in_use(&self) -> u64 {
         (self.needed_bytes() + self.saved_bytes()).min(self.0.size())
     }
 
-    /// Declares that a crash discards this store, so that its commits need no syncs until [`StoreFile::keep`].
+    /// Declares that a crash discards this store, so that its commits need no syncs until
+    /// [`StoreFile::keep`].
     pub fn make_scratch(&self) {
         self.0.shared.durable().blocks.medium.is_scratch.store(true, Ordering::Relaxed);
     }
@@ -204,7 +210,8 @@ impl StoreFile<'_> {
         self.0.size_in_use().saturating_sub(self.saved_bytes())
     }
 
-    /// The expected file size without free space: the stored bytes times the density, plus the size of an empty file.
+    /// The expected file size without free space: the stored bytes times the density, plus the size of an
+    /// empty file.
     fn needed_bytes(&self) -> u64 {
         (self.stored_bytes() as f64 * self.0.shared.density()) as u64 + EMPTY_FILE_BYTES
     }
@@ -431,8 +438,8 @@ impl<'a> Copy<'a> {
         )))
     }
 
-    /// Copies the record of the last request. Its commit also writes the allocator's state, without which a start
-    /// after a crash would read the whole file.
+    /// Copies the record of the last request. Its commit also writes the allocator's state, without which a
+    /// start after a crash would read the whole file.
     fn finish(&mut self) -> Result<(), Error> {
         self.check_installs()?;
         let source = self.of.shared.durable();
@@ -494,7 +501,8 @@ impl<'a> Copy<'a> {
 
 type Chunk = Vec<(RowKey, Row)>;
 
-/// Visits the rows in chunks, up to the row that is last at the time of the call. `source` returns the commit from which the next chunk is read.
+/// Visits the rows in chunks, up to the row that is last at the time of the call. `source` returns the commit
+/// from which the next chunk is read.
 fn for_each_chunk(
     of: &Backend,
     source: &dyn Fn() -> Arc<Durable>,

@@ -1,7 +1,9 @@
-//! Moves the hard link `snap/db` along when a store's file is replaced. The crate `datadir` creates that link, and
-//! explains it.
+//! Moves the hard link `snap/db` along when a store's file is replaced. The crate `datadir` creates that
+//! link, and explains it.
 //!
-//! The link always exists, and never keeps a replaced file alive, because it moves to the new file first. After a crash between the two renames, it points to the finished new file, and the next start links the store again.
+//! The link always exists, and never keeps a replaced file alive, because it moves to the new file first.
+//! After a crash between the two renames, it points to the finished new file, and the next start links the
+//! store again.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -36,7 +38,8 @@ fn point(store: &Path, file: &Path) -> Result<(), Error> {
     sync_parent(&name)
 }
 
-/// Renames the finished file `new` to `store`. If the store has the hard link, the link moves to the new file.
+/// Renames the finished file `new` to `store`. If the store has the hard link, the link moves to the new
+/// file.
 pub(crate) fn replace(store: &Path, new: &Path) -> Result<(), Error> {
     let has_name = is_linked(store);
     let moved = if has_name { point(store, new) } else { Ok(()) };

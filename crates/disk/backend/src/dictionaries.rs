@@ -1,8 +1,8 @@
 //! The stored zstd dictionaries, and decompression with them.
 //!
-//! A dictionary never changes. It is in the same database as the rows that name it, so every commit is complete,
-//! and its pages have checksums like all others. It is removed with its last row, unless it is the newest one.
-//! A store that was never compressed has neither of these tables.
+//! A dictionary never changes. It is in the same database as the rows that name it, so every commit is
+//! complete, and its pages have checksums like all others. It is removed with its last row, unless it is the
+//! newest one. A store that was never compressed has neither of these tables.
 
 use crate::error::{Error, failed};
 use crate::tables::{COMPRESSED_FORMAT, FORMAT, OWN};

@@ -1,8 +1,12 @@
 //! Reads long values directly from the file, without redb and its cache.
 //!
-//! redb reads each block of values (`values.rs`) with a separate call, checks its page, and evicts another page for it. This module instead finds the blocks through the branch pages of the table `values`, and reads neighbouring blocks together. The read transaction of the same commit keeps all these pages from being reused.
+//! redb reads each block of values (`values.rs`) with a separate call, checks its page, and evicts another
+//! page for it. This module instead finds the blocks through the branch pages of the table `values`, and
+//! reads neighbouring blocks together. The read transaction of the same commit keeps all these pages from
+//! being reused.
 //!
-//! The bytes are not verified here: the caller compares the value with the checksum in its row. If that comparison or the direct read fails, the caller reads the value through redb, which reports the damage.
+//! The bytes are not verified here: the caller compares the value with the checksum in its row. If that
+//! comparison or the direct read fails, the caller reads the value through redb, which reports the damage.
 
 use crate::medium::Medium;
 use crate::page::{Link, PAGE, Page};
@@ -17,7 +21,8 @@ use std::sync::OnceLock;
 const MAX_AHEAD: u64 = 48 << 10;
 const MAX_BLOCKS: u64 = 16;
 
-/// A cache of the branch pages of the table `values` in one file. Each page locates about a megabyte of blocks.
+/// A cache of the branch pages of the table `values` in one file. Each page locates about a megabyte of
+/// blocks.
 #[derive(Debug)]
 pub(crate) struct Branches {
     /// The pages by their offsets, each with its checksum.
@@ -60,7 +65,8 @@ impl Blocks {
         found
     }
 
-    /// The file offset of a block's page, and the number of consecutive blocks that are stored contiguously from there, up to `most`.
+    /// The file offset of a block's page, and the number of consecutive blocks that are stored contiguously
+    /// from there, up to `most`.
     fn locate(&self, block: u64, most: u64) -> Option<(u64, u64)> {
         // The few tables of a store fit into one page.
         let root_in =
@@ -84,7 +90,8 @@ impl Blocks {
     }
 }
 
-/// Converts a position in the stream of values to the position that it would have if the pages of all blocks, with their headers, were contiguous.
+/// Converts a position in the stream of values to the position that it would have if the pages of all blocks,
+/// with their headers, were contiguous.
 fn paged(position: u64) -> u64 {
     position + (position / BLOCK as u64 + 1) * (BLOCK_PAGE - BLOCK) as u64
 }

@@ -25,7 +25,8 @@ pub enum Error {
     Sink(String),
     /// A snapshot's body is invalid or cannot be read. Nothing was installed, and the handle stays valid.
     Body(String),
-    /// The read would have waited for the disk, within [`without_waiting`](crate::without_waiting). The handle stays valid.
+    /// The read would have waited for the disk, within [`without_waiting`](crate::without_waiting). The
+    /// handle stays valid.
     Uncached,
 }
 
@@ -58,7 +59,8 @@ impl Error {
         matches!(self, Error::Storage(what) if what.contains("No space left on device"))
     }
 
-    /// Use this where the file is known to have been a store: it turns the error for an unknown format into one for damage.
+    /// Use this where the file is known to have been a store: it turns the error for an unknown format into
+    /// one for damage.
     #[must_use]
     pub fn for_known_store(self) -> Error {
         match self {

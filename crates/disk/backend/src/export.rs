@@ -71,7 +71,8 @@ impl Export {
         self.live
     }
 
-    /// Changes an entry of a table in what is written. The store and the reads of this state are not affected.
+    /// Changes an entry of a table in what is written. The store and the reads of this state are not
+    /// affected.
     pub fn amend(&mut self, op: TableOp) {
         self.amendments.push(op);
     }
@@ -148,7 +149,9 @@ impl Export {
 
     /// Writes the state for [`Backend::receive_pairs`], to a sink that should be buffered.
     ///
-    /// Compressed values are normally verified only by the receiver. A receiver that finds damage requests another snapshot. So if the previous snapshot was not [confirmed](Backend::confirm_snapshot), the values are verified here too, and [`Backend::damage`] reports the result.
+    /// Compressed values are normally verified only by the receiver. A receiver that finds damage requests
+    /// another snapshot. So if the previous snapshot was not [confirmed](Backend::confirm_snapshot), the
+    /// values are verified here too, and [`Backend::damage`] reports the result.
     ///
     /// # Errors
     /// As those of [`Export::write_to`].

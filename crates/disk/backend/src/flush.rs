@@ -1,6 +1,9 @@
 //! Writes the buffer to redb.
 //!
-//! A flush is one redb transaction with the rows and table changes of complete batches, removals, the consistent index, term and configuration of the last batch, and the count of live bytes. The only other commits create a store, write a defragmentation's copy, install a snapshot or move values. So the index and its effects always become durable together.
+//! A flush is one redb transaction with the rows and table changes of complete batches, removals, the
+//! consistent index, term and configuration of the last batch, and the count of live bytes. The only other
+//! commits create a store, write a defragmentation's copy, install a snapshot or move values. So the index
+//! and its effects always become durable together.
 
 use crate::buffer::{Generation, Work, main_of};
 use crate::compressed_row::CompressedRow;
@@ -146,7 +149,9 @@ impl Commit {
         Ok(commit)
     }
 
-    /// Like [`Commit::begin`], for a draft: a new store that is not complete, and that a crash discards. Such a commit costs one sync instead of two, and the allocator's state, which grows with the file, is not written. The draft's last commit must use [`Commit::begin`].
+    /// Like [`Commit::begin`], for a draft: a new store that is not complete, and that a crash discards. Such
+    /// a commit costs one sync instead of two, and the allocator's state, which grows with the file, is not
+    /// written. The draft's last commit must use [`Commit::begin`].
     pub(crate) fn begin_draft(database: &Database, live: Live) -> Result<Commit, Error> {
         let mut transaction = database.begin_write().map_err(failed)?;
         transaction.set_durability(Durability::Immediate).map_err(failed)?;
@@ -216,7 +221,8 @@ impl Commit {
         self.uses.change(number, -1);
     }
 
-    /// Removes rows. Rows that are close together are removed in one pass over their pages, which is several times faster than a search for each.
+    /// Removes rows. Rows that are close together are removed in one pass over their pages, which is several
+    /// times faster than a search for each.
     pub(crate) fn remove_rows(&mut self, keys: &[RowKey]) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         for run in keys.chunk_by(is_close) {

@@ -1,4 +1,5 @@
-//! Estimates the disk space that a copy of a store needs. Estimates are only used for warnings and schedules. A copy is refused only if even the lower bound does not fit.
+//! Estimates the disk space that a copy of a store needs. Estimates are only used for warnings and schedules.
+//! A copy is refused only if even the lower bound does not fit.
 
 use crate::error::{Error, io_failed};
 use crate::scrub::read_entry;
@@ -10,7 +11,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// The disk space for a store with this many live bytes, allowing for pages that are not full and for the writes that arrive meanwhile.
+/// The disk space for a store with this many live bytes, allowing for pages that are not full and for the
+/// writes that arrive meanwhile.
 pub fn with_slack(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 4)
 }
@@ -56,7 +58,8 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Reads the footprint from a file that may be in use, or damaged elsewhere. `None` if that fails, or if the file is not a store.
+    /// Reads the footprint from a file that may be in use, or damaged elsewhere. `None` if that fails, or if
+    /// the file is not a store.
     pub fn read(path: &Path) -> Option<Footprint> {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         let read = |name: &str| {

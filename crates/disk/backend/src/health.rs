@@ -18,13 +18,15 @@ pub(crate) struct Health {
     /// The store's file, for the messages that report damage.
     path: Option<PathBuf>,
     failure: OnceLock<Error>,
-    /// The first damage. It is kept apart from `failure`, because redb fails all calls after damage, and another thread may record such a secondary failure first.
+    /// The first damage. It is kept apart from `failure`, because redb fails all calls after damage, and
+    /// another thread may record such a secondary failure first.
     damage: OnceLock<Error>,
     /// Damage in a value that no client has needed, which leaves the store open.
     cold_damage: OnceLock<Error>,
     /// Whether compressed values were sent that neither side is known to have verified.
     pub(crate) has_unconfirmed_snapshot: AtomicBool,
-    /// Set if a call has panicked. redb panics on damage that an earlier release has copied into a page with a valid checksum.
+    /// Set if a call has panicked. redb panics on damage that an earlier release has copied into a page with
+    /// a valid checksum.
     has_panicked: AtomicBool,
     /// Dropped with the last user of the database, which ends the wait of each [`Closing`].
     closers: Mutex<Vec<Sender<Infallible>>>,
@@ -91,7 +93,8 @@ impl Health {
         call().map_err(|error| self.fail(error))
     }
 
-    /// Like [`Health::guard`], for a read that may fail with [`Error::Uncached`] (`cached.rs`). Such a miss is not a failure of the store.
+    /// Like [`Health::guard`], for a read that may fail with [`Error::Uncached`] (`cached.rs`). Such a miss
+    /// is not a failure of the store.
     pub(crate) fn guard_read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.guard(|| match cached::catch(read) {
             Ok(result) => result.map(Ok),

@@ -1,6 +1,8 @@
 //! Pages that redb has written and the file does not have yet.
 //!
-//! redb writes the pages of a commit in hash order. If they were synced in small steps in that order, each page would be a separate disk write, and a separate fragment of the file. So they are held back, and written in the order of their offsets.
+//! redb writes the pages of a commit in hash order. If they were synced in small steps in that order, each
+//! page would be a separate disk write, and a separate fragment of the file. So they are held back, and
+//! written in the order of their offsets.
 
 use std::collections::BTreeMap;
 

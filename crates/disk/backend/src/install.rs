@@ -8,8 +8,8 @@
 //! 3. [`Installed::publish`] shows it to readers. This cannot fail. The write buffer of the old state is
 //!    dropped, since the snapshot is newer.
 //!
-//! The log refers to the snapshot before step 2. If the caller has no copy of the body, [`Incoming::keep`] lets the
-//! new file outlive the process, and [`Backend::find_kept`] finds it at the next start.
+//! The log refers to the snapshot before step 2. If the caller has no copy of the body, [`Incoming::keep`]
+//! lets the new file outlive the process, and [`Backend::find_kept`] finds it at the next start.
 //!
 //! Reads that have begun keep the old file open until they finish. For the last two steps the caller excludes
 //! applying entries and compaction; defragmentations and other installs are excluded here.
@@ -148,8 +148,8 @@ impl Backend {
         new.finish(Some(at))
     }
 
-    /// As [`Backend::receive`], for the output of [`Export::write_pairs`](crate::Export::write_pairs). It succeeds
-    /// only after `body` has reported its end.
+    /// As [`Backend::receive`], for the output of [`Export::write_pairs`](crate::Export::write_pairs). It
+    /// succeeds only after `body` has reported its end.
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
@@ -164,7 +164,8 @@ impl Backend {
         new.finish(Some(at))
     }
 
-    /// Like [`Backend::receive`], for a body at any log position. The new state has no position, since it begins another log.
+    /// Like [`Backend::receive`], for a body at any log position. The new state has no position, since it
+    /// begins another log.
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
@@ -175,7 +176,8 @@ impl Backend {
         new.finish(None)
     }
 
-    /// Like [`Backend::receive_anew`], but takes an existing store instead of copying a body. That store must be closed, at `index`, and on the same file system. Its file is renamed or deleted.
+    /// Like [`Backend::receive_anew`], but takes an existing store instead of copying a body. That store must
+    /// be closed, at `index`, and on the same file system. Its file is renamed or deleted.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if that store is damaged or at another index, [`Error::Storage`] if the disk fails.
@@ -195,7 +197,8 @@ impl Backend {
         Ok(incoming)
     }
 
-    /// Checks the disk space for a bbolt body. The body's length includes free pages, so if that length does not fit, the rows are counted instead.
+    /// Checks the disk space for a bbolt body. The body's length includes free pages, so if that length does
+    /// not fit, the rows are counted instead.
     fn check_room_for_bolt(&self, mut body: impl Read + Seek) -> Result<(), Error> {
         self.file().check_room(body.seek(io::SeekFrom::End(0)).unwrap_or(0)).or_else(|_| {
             let mut rows = RowBytes(0);
@@ -335,7 +338,8 @@ impl NewState {
 }
 
 impl Incoming<'_> {
-    /// Keeps the state's file, even across a crash, until it is installed or [`Backend::remove_kept`] is called. Does nothing for a custom medium, which its owner must keep.
+    /// Keeps the state's file, even across a crash, until it is installed or [`Backend::remove_kept`] is
+    /// called. Does nothing for a custom medium, which its owner must keep.
     ///
     /// # Errors
     /// If the disk fails. The file is not kept then.

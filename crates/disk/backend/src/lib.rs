@@ -10,9 +10,13 @@
 //!
 //! # The idea
 //!
-//! A *row* is one revision of one key, and its *record* is the encoded `KeyValue`. *Tables* are etcd's other buckets, such as leases and users.
+//! A *row* is one revision of one key, and its *record* is the encoded `KeyValue`. *Tables* are etcd's other
+//! buckets, such as leases and users.
 //!
-//! New rows go into a *generation*, a skip list that readers search at once. At the end of a batch of entries the writer *seals* it: its rows, table changes and index belong together from then on. A *flush*, on a thread of its own, writes complete batches in one redb transaction, index included. Then it *publishes* a new snapshot for readers, with the rows in redb and without their generations.
+//! New rows go into a *generation*, a skip list that readers search at once. At the end of a batch of entries
+//! the writer *seals* it: its rows, table changes and index belong together from then on. A *flush*, on a
+//! thread of its own, writes complete batches in one redb transaction, index included. Then it *publishes* a
+//! new snapshot for readers, with the rows in redb and without their generations.
 //!
 //! | | open batch | sealed | flushed |
 //! |---|---|---|---|
@@ -45,32 +49,33 @@
 //! small part of the store. Commits contain the allocator's state (redb's quick repair), so a start after a
 //! crash takes milliseconds.
 //!
-//! New rows reuse the space of removed ones (`removal.rs`). redb doubles a growing file and truncates only free
-//! space at its end, so [`StoreFile::defragment`] returns space to the file system by copying the live data to a
-//! new file while reads and writes continue. The same copy converts a store of the previous format.
+//! New rows reuse the space of removed ones (`removal.rs`). redb doubles a growing file and truncates only
+//! free space at its end, so [`StoreFile::defragment`] returns space to the file system by copying the live
+//! data to a new file while reads and writes continue. The same copy converts a store of the previous format.
 //!
 //! A thread that must not wait for the disk reads within [`without_waiting`] (`cached.rs`).
 //!
 //! # Compression
 //!
-//! With [`Options::compresses`], long values are compressed on their way into redb (`compressor.rs`). A row keeps
-//! the length and the checksum of its uncompressed value, so hashes, live bytes and exports do not change. Such a
-//! store has a format of its own. A copy that is made without the option has the plain format again.
+//! With [`Options::compresses`], long values are compressed on their way into redb (`compressor.rs`). A row
+//! keeps the length and the checksum of its uncompressed value, so hashes, live bytes and exports do not
+//! change. Such a store has a format of its own. A copy that is made without the option has the plain format
+//! again.
 //!
 //! # Damage
 //!
-//! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
-//! it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
-//! [`Error::Corrupt`] with the file's name. A long value is checked against its row instead (`direct.rs`).
-//! A sector that cannot be read is damage too. [`StoreFile::scrub`] checks
-//! the pages and the values that no request reads. Stores of all earlier releases have this tree.
+//! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it
+//! when it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
+//! [`Error::Corrupt`] with the file's name. A long value is checked against its row instead (`direct.rs`). A
+//! sector that cannot be read is damage too. [`StoreFile::scrub`] checks the pages and the values that no
+//! request reads. Stores of all earlier releases have this tree.
 //!
 //! # Snapshots for other members
 //!
 //! [`Backend::export`] writes a redb read transaction as etcd's backend file, in one pass and without a lock.
 //! [`Backend::receive`] makes a new store of such a file beside this one, which then replaces it for all
-//! handles. Reads that have begun continue in the old store. Cairn's members send each other a format that needs
-//! no file (`pairs.rs`).
+//! handles. Reads that have begun continue in the old store. Cairn's members send each other a format that
+//! needs no file (`pairs.rs`).
 //!
 //! # Left out
 //!
@@ -177,7 +182,8 @@ pub struct Options {
     pub apart_bytes: usize,
     /// Whether long values are compressed when they are written. Compressed values can be read in any case.
     pub compresses: bool,
-    /// The bytes of sampled values from which a dictionary is trained. The dictionary has a 32nd of that size.
+    /// The bytes of sampled values from which a dictionary is trained. The dictionary has a 32nd of that
+    /// size.
     pub sample_bytes: usize,
 }
 
@@ -196,13 +202,14 @@ impl Default for Options {
 }
 
 impl Options {
-    /// For commands and conversions. They write and read rows in order, so a large cache gains nothing, and they may share the
-    /// memory limit of a small container with its member.
+    /// For commands and conversions. They write and read rows in order, so a large cache gains nothing, and
+    /// they may share the memory limit of a small container with its member.
     pub fn sequential() -> Self {
         Options { cache_bytes: 4 << 20, ..Options::default() }
     }
 
-    /// The bytes per transaction of a new store. Beyond half of its cache, redb would write pages and read them back.
+    /// The bytes per transaction of a new store. Beyond half of its cache, redb would write pages and read
+    /// them back.
     fn draft_bytes(&self) -> usize {
         self.flush_bytes.min((self.cache_bytes / 3).max(1 << 20))
     }

@@ -1,5 +1,5 @@
-//! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its length, the
-//! number of bytes written, and the [pace](crate::pace) of background threads.
+//! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its
+//! length, the number of bytes written, and the [pace](crate::pace) of background threads.
 //!
 //! Many responses contain the store's size, so the length is kept in an atomic and needs no system call.
 
@@ -45,16 +45,18 @@ pub(crate) struct State {
     length: AtomicU64,
     /// The number of bytes written so far.
     pub(crate) written: Arc<AtomicU64>,
-    /// The pages that a background thread or a draft has written, and that are held back from the file. They are not committed, so only the writer reads them.
+    /// The pages that a background thread or a draft has written, and that are held back from the file. They
+    /// are not committed, so only the writer reads them.
     held: RwLock<HeldPages>,
     most_held: usize,
     disk: pace::Disk,
     step: Mutex<SyncStep>,
     unsynced: AtomicUsize,
-    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
-    /// That is only for a file that a crash discards.
+    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a
+    /// failure. That is only for a file that a crash discards.
     pub(crate) is_draft: AtomicBool,
-    /// While this is set, nothing is synced. It is for a store that a crash discards, and that overwrites most of its pages.
+    /// While this is set, nothing is synced. It is for a store that a crash discards, and that overwrites
+    /// most of its pages.
     pub(crate) is_scratch: AtomicBool,
     behind: RwLock<WriteBehind>,
     /// Makes writes fail before the disk is full. Set while the file is a copy that can be abandoned.
@@ -199,7 +201,8 @@ impl StorageBackend for Medium {
     }
 
     fn close(&self) -> io::Result<()> {
-        // Pages that are still held belong to no commit, and a draft is discarded anyway, so errors are ignored.
+        // Pages that are still held belong to no commit, and a draft is discarded anyway, so errors are
+        // ignored.
         let _ = self.behind.write().await_syncs();
         self.inner.close()
     }

@@ -98,7 +98,8 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
 fn create_at(path: &Path, cache: usize) -> Result<Opened, Error> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path);
     let file = file.map_err(|error| io_failed("cannot create", path, &error))?;
-    // Root may start the member of a service that runs as another user, so the file gets its directory's owner. If even root may not change the owner, the file stays root's.
+    // Root may start the member of a service that runs as another user, so the file gets its directory's
+    // owner. If even root may not change the owner, the file stays root's.
     if rustix::process::geteuid().is_root()
         && let Ok(above) = parent_of(path).metadata()
     {
@@ -234,13 +235,15 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     if !start.starts_with(&MAGIC) {
         return Err(without_magic(&start, size, &place));
     }
-    // The file is not locked yet, so apparent damage may come from another process that writes. Such errors are ignored here: opening the file then reports either the lock or the damage.
+    // The file is not locked yet, so apparent damage may come from another process that writes. Such errors
+    // are ignored here: opening the file then reports either the lock or the damage.
     let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
     read_entry(&read_at, OWN.name(), FORMAT.0.as_bytes())
         .map_or(Ok(()), |format| check_format(format, &place))
 }
 
-/// The error for a file of `size` bytes that lacks redb's magic number. If the file consists of whole pages, and is not etcd's, it counts as a store that has lost its header.
+/// The error for a file of `size` bytes that lacks redb's magic number. If the file consists of whole pages,
+/// and is not etcd's, it counts as a store that has lost its header.
 fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
     if start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes()) {
         Error::NotOurs(format!("{place} is a bbolt file, such as an etcd database or snapshot"))
@@ -269,7 +272,8 @@ fn check_format(format: Option<Vec<u8>>, place: &str) -> Result<(), Error> {
     }
 }
 
-/// Upgrades the format marker of a store of the previous format. Its rows stay as they are until a defragmentation, and earlier versions refuse the store from here on.
+/// Upgrades the format marker of a store of the previous format. Its rows stay as they are until a
+/// defragmentation, and earlier versions refuse the store from here on.
 fn upgrade_format(database: &Database) -> Result<(), Error> {
     let format = own(&database.begin_read().map_err(failed)?, FORMAT.0)?;
     if format.as_deref() != Some(WHOLE_ROWS_FORMAT) {

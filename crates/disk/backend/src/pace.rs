@@ -1,12 +1,17 @@
 //! Throttles background work, so that it gives way to clients.
 //!
-//! A sync of the WAL waits for all earlier writes to its disk, and a request waits for a core. So a thread that holds a [`GivingWay`] works in steps. After each step it rests for as long as the step occupied the core or the disk that clients need, less the time that it has waited already. It thus gets at least about half of either, and finishes under any load.
+//! A sync of the WAL waits for all earlier writes to its disk, and a request waits for a core. So a thread
+//! that holds a [`GivingWay`] works in steps. After each step it rests for as long as the step occupied the
+//! core or the disk that clients need, less the time that it has waited already. It thus gets at least about
+//! half of either, and finishes under any load.
 //!
 //! - Clients need the core for a moment after each request. A step processes [`STEP`] bytes.
-//! - They need the [`Disk`] of the WAL for a second after each write. A step that writes to it ends with a sync, and
-//!   its size follows the disk (`sync_step.rs`).
+//! - They need the [`Disk`] of the WAL for a second after each write. A step that writes to it ends with a
+//!   sync, and its size follows the disk (`sync_step.rs`).
 //!
-//! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command and in the simulator. Reads and writes of any store are counted automatically. Other work calls [`worked`] or uses a [`Disk`]. All of these may rest, so the caller must hold no lock that a request needs.
+//! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command
+//! and in the simulator. Reads and writes of any store are counted automatically. Other work calls [`worked`]
+//! or uses a [`Disk`]. All of these may rest, so the caller must hold no lock that a request needs.
 //!
 //! Work that blocks other work can *hurry*, which means to run at full speed: see [`Pace::hurry_after`].
 
@@ -36,7 +41,8 @@ const UNPACED_STEP: usize = 8 << 20;
 const FREE_STEP: u64 = 2 << 20;
 const UNPACED_FREE_STEP: u64 = 64 << 20;
 
-/// The bytes per second that freeing must reach, or else it hurries. On some disks a small step lasts as long as a large one.
+/// The bytes per second that freeing must reach, or else it hurries. On some disks a small step lasts as long
+/// as a large one.
 const FREE_RATE: f64 = 100e6;
 
 const MAX_REST: Duration = Duration::from_millis(200);
@@ -44,7 +50,8 @@ const MAX_REST: Duration = Duration::from_millis(200);
 /// Clients count as active for this long after a request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
-/// Clients count as needing the core for this long after a request. Rarer requests would hardly ever arrive during a rest, and so would not gain from it.
+/// Clients count as needing the core for this long after a request. Rarer requests would hardly ever arrive
+/// during a rest, and so would not gain from it.
 const CORE_NEEDED_FOR: Duration = Duration::from_millis(10);
 
 /// The recent activity of a store's clients. Clones share it.
@@ -60,7 +67,8 @@ struct Uses {
 
 #[derive(Debug, Default)]
 struct Activity {
-    /// Set by each request. The background thread turns it into a time, so that requests need not read the clock.
+    /// Set by each request. The background thread turns it into a time, so that requests need not read the
+    /// clock.
     is_new: AtomicBool,
     noticed: Mutex<Option<Instant>>,
 }
@@ -102,7 +110,8 @@ impl Clients {
     }
 }
 
-/// The clients to which a thread gives way, and the limits after which it stops doing so. The default is full speed.
+/// The clients to which a thread gives way, and the limits after which it stops doing so. The default is full
+/// speed.
 #[derive(Clone, Debug, Default)]
 pub struct Pace {
     clients: Option<Clients>,
@@ -146,7 +155,8 @@ impl Pace {
         (!is_late && !is_behind).then_some(&*clients.0)
     }
 
-    /// How long to rest after a step. Time in which the step occupied nothing that clients need counts as rest already.
+    /// How long to rest after a step. Time in which the step occupied nothing that clients need counts as
+    /// rest already.
     fn rest(&self, spent: Spent, now: Instant) -> Duration {
         let Some(uses) = self.uses(now) else { return Duration::ZERO };
         // A read from the page cache occupies no disk, however long it is preempted.
@@ -294,7 +304,8 @@ impl Disk {
         if !self.is_needed() {
             return self.write(bytes, sync);
         }
-        // The bytes count twice, since a step of whole pages may fall a little short of `STEP`, and must still end with a rest.
+        // The bytes count twice, since a step of whole pages may fall a little short of `STEP`, and must
+        // still end with a rest.
         let (done, took) = self.write(2 * bytes, || timed(sync));
         step.lock().record(bytes, took);
         done
@@ -372,11 +383,12 @@ pub fn free_space(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a file that other processes may be reading, and frees its space in steps if none is. `scratch` is as for
-/// [`platform::remove_and_take`].
+/// Removes a file that other processes may be reading, and frees its space in steps if none is. `scratch` is
+/// as for [`platform::remove_and_take`].
 ///
 /// # Errors
-/// It cannot be determined whether the file has readers, or the file system fails. The file may still exist then.
+/// It cannot be determined whether the file has readers, or the file system fails. The file may still exist
+/// then.
 pub fn remove_shared(path: &Path, scratch: &Path) -> io::Result<()> {
     if let Some(file) = platform::remove_and_take(path, scratch)? {
         // If this fails, the space is freed when the file is closed.

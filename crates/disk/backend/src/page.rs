@@ -1,4 +1,5 @@
-//! Parses the header and the pages of a redb file (file format 3), as far as is needed to verify their checksums.
+//! Parses the header and the pages of a redb file (file format 3), as far as is needed to verify their
+//! checksums.
 //!
 //! redb stores a hash tree. Every commit writes it, and redb itself checks it only when it repairs a file:
 //!
@@ -7,8 +8,8 @@
 //!         (own checksum)  each arrow is a `Link`: a page number and the XXH3 of that page's used bytes
 //! ```
 //!
-//! A page that matches its link is therefore the page that the commit wrote, and a table whose pages all match
-//! is complete. There are two catalogs: one of Cairn's tables, and one of redb's own.
+//! A page that matches its link is therefore the page that the commit wrote, and a table whose pages all
+//! match is complete. There are two catalogs: one of Cairn's tables, and one of redb's own.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -129,7 +130,8 @@ impl Header {
         let primary = slot(flags & 1);
         let secondary = slot(!flags & 1);
         let is_uncommitted = !is_two_phase && primary.is_some_and(|slot| slot.tables.is_none());
-        // With two-phase commits, the secondary slot may hold an unfinished commit. Otherwise redb uses the newer slot.
+        // With two-phase commits, the secondary slot may hold an unfinished commit. Otherwise redb uses the
+        // newer slot.
         let slot = match is_two_phase {
             true => primary,
             false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),

@@ -69,7 +69,8 @@ impl<F: Write> Sink for Writer<F> {
     }
 }
 
-/// Reads `body` to its end, and passes all pairs to `sink`. The checksum comes last, so the pairs are valid only if this succeeds.
+/// Reads `body` to its end, and passes all pairs to `sink`. The checksum comes last, so the pairs are valid
+/// only if this succeeds.
 pub(crate) fn read(body: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), Error> {
     let invalid = |what: &str| Err(Error::Body(what.to_owned()));
     let mut source = Source { body, bytes: Vec::new(), checksum: 0 };
@@ -113,7 +114,8 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Reads the next `length` bytes. A damaged length must not allocate much, so the buffer grows as the bytes arrive.
+    /// Reads the next `length` bytes. A damaged length must not allocate much, so the buffer grows as the
+    /// bytes arrive.
     fn next(&mut self, length: usize) -> Result<&[u8], Error> {
         const STEP: usize = 1 << 20;
         for from in (0..length).step_by(STEP) {

@@ -1,9 +1,13 @@
 //! Removes rows in bounded steps, and repacks the values that they leave behind.
 //!
-//! redb reads a block of values in order to remove it, and nothing else is flushed meanwhile. So the thread that
-//! removes rows reads their blocks first, without a lock, and gives a commit no more than [`REMOVAL_BYTES`].
+//! redb reads a block of values in order to remove it, and nothing else is flushed meanwhile. So the thread
+//! that removes rows reads their blocks first, without a lock, and gives a commit no more than
+//! [`REMOVAL_BYTES`].
 //!
-//! A block of values is freed only when all its bytes are *dead*, which means that their rows are removed. Under random updates, a few surviving values would keep several times their size allocated. So while the dead bytes exceed a third of the live ones, *repacking* moves the values that pin the most dead bytes to the end of the stream. A row and its value move in one transaction, and read the same afterwards.
+//! A block of values is freed only when all its bytes are *dead*, which means that their rows are removed.
+//! Under random updates, a few surviving values would keep several times their size allocated. So while the
+//! dead bytes exceed a third of the live ones, *repacking* moves the values that pin the most dead bytes to
+//! the end of the stream. A row and its value move in one transaction, and read the same afterwards.
 
 use crate::error::{Error, failed};
 use crate::flush::{Commit, is_close};
@@ -28,7 +32,8 @@ const LIVE_PER_DEAD: u64 = 3;
 /// The rows that one step of repacking examines.
 const ROWS_PER_STEP: usize = 16_384;
 
-/// The progress of repacking. It cycles through the rows, so that each row is examined as late as possible, when most of its neighbours are gone.
+/// The progress of repacking. It cycles through the rows, so that each row is examined as late as possible,
+/// when most of its neighbours are gone.
 #[derive(Debug, Default)]
 pub struct Repacking {
     /// The last row that was examined.
@@ -40,8 +45,8 @@ pub struct Repacking {
 }
 
 impl Backend {
-    /// As [`Backend::delete_rows`], for as many of the first `keys` as one commit can remove. Returns their number,
-    /// which is 0 only without keys. It may flush.
+    /// As [`Backend::delete_rows`], for as many of the first `keys` as one commit can remove. Returns their
+    /// number, which is 0 only without keys. It may flush.
     ///
     /// # Errors
     /// If the disk fails.
@@ -71,7 +76,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Performs one step of repacking, which moves at most as many bytes as a flush writes. Returns false if nothing was left to do.
+    /// Performs one step of repacking, which moves at most as many bytes as a flush writes. Returns false if
+    /// nothing was left to do.
     ///
     /// # Errors
     /// If the disk fails.
@@ -118,8 +124,8 @@ impl Backend {
     }
 }
 
-/// Reads the first of these rows and their values into the caches, until they have `room` bytes. Returns their
-/// number and their bytes.
+/// Reads the first of these rows and their values into the caches, until they have `room` bytes. Returns
+/// their number and their bytes.
 fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, usize), Error> {
     let mut count = 0;
     let mut bytes = 0;

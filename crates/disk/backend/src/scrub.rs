@@ -1,9 +1,12 @@
 //! Checks the store's file page by page, without redb and its cache, to find damage in data that is not read.
 //!
-//! A scrub lasts hours, and a read transaction that old would make the file grow. So each step checks a part of the newest commit, and the next step continues after the last key that was checked. Clients may append to a table faster than it is checked. So the scrub moves on to the next table once it has checked as many bytes as the whole file had when it began this one.
+//! A scrub lasts hours, and a read transaction that old would make the file grow. So each step checks a part
+//! of the newest commit, and the next step continues after the last key that was checked. Clients may append
+//! to a table faster than it is checked. So the scrub moves on to the next table once it has checked as many
+//! bytes as the whole file had when it began this one.
 //!
-//! A value may have been damaged before its page was hashed. So the pages of long values are read in the order of
-//! their rows, and each value is compared with the checksum in its row.
+//! A value may have been damaged before its page was hashed. So the pages of long values are read in the
+//! order of their rows, and each value is compared with the checksum in its row.
 
 use crate::StoreFile;
 use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
@@ -58,8 +61,8 @@ impl StoreFile<'_> {
         Err(Error::Corrupt(format!("the file was {what}")).in_file(path))
     }
 
-    /// Checks about `bytes` of the pages on the disk, and at least one, from `from` on. Returns where to continue,
-    /// or `None` at the end. Does nothing if the store is on a custom disk.
+    /// Checks about `bytes` of the pages on the disk, and at least one, from `from` on. Returns where to
+    /// continue, or `None` at the end. Does nothing if the store is on a custom disk.
     ///
     /// # Errors
     /// [`Error::Corrupt`] for a damaged or unreadable page or value. The handle stays valid: only a call that
@@ -74,7 +77,8 @@ impl StoreFile<'_> {
         self.scrub_with(open, from, bytes).map_err(|error| error.in_file(path))
     }
 
-    /// As [`StoreFile::scrub`], also on a custom disk. `open` returns a function that reads the current medium at an offset.
+    /// As [`StoreFile::scrub`], also on a custom disk. `open` returns a function that reads the current
+    /// medium at an offset.
     ///
     /// # Errors
     /// As [`StoreFile::scrub`].
@@ -85,8 +89,8 @@ impl StoreFile<'_> {
         bytes: usize,
     ) -> Result<Option<ScrubCursor>, Error> {
         self.0.shared.health.check()?;
-        // Under this lock the path, the header and the published snapshot belong to the same commit. The snapshot
-        // keeps the pages of Cairn's tables from being reused, but not those of redb's own.
+        // Under this lock the path, the header and the published snapshot belong to the same commit. The
+        // snapshot keeps the pages of Cairn's tables from being reused, but not those of redb's own.
         let writer = self.0.shared.writer.lock();
         let _pinned = self.0.shared.durable();
         let hurry = self.0.shared.hurry_for_flushes();
@@ -102,8 +106,8 @@ impl StoreFile<'_> {
     }
 }
 
-/// Checks the last commit of the store in `file` completely. Neither locks nor changes the file, so a commit by another process can
-/// look like damage.
+/// Checks the last commit of the store in `file` completely. Neither locks nor changes the file, so a commit
+/// by another process can look like damage.
 ///
 /// # Errors
 /// The file is truncated, or has a damaged or unreadable page or value.
@@ -165,8 +169,8 @@ fn check_tables(
     Ok(None)
 }
 
-/// Opens a file so that reads bypass the page cache, where the file system can do that. A cached copy would hide
-/// what the disk holds, and a scrub would evict pages that are in use.
+/// Opens a file so that reads bypass the page cache, where the file system can do that. A cached copy would
+/// hide what the disk holds, and a scrub would evict pages that are in use.
 fn open_uncached(path: &Path) -> std::io::Result<File> {
     let direct = platform::open_direct(path);
     match direct {
@@ -224,7 +228,8 @@ impl Values<'_> {
         if number != NO_DICTIONARY
             && let Entry::Vacant(place) = self.dictionaries.entry(number)
         {
-            // Each step reads the dictionary again. That is no progress, and so is not charged to the step's budget.
+            // Each step reads the dictionary again. That is no progress, and so is not charged to the step's
+            // budget.
             let uncounted = Reader::new(self.blocks.reader.read_at);
             let bytes = Lookup::new(&uncounted, self.dictionary_root).get(&number.to_le_bytes())?;
             let dictionary = bytes.and_then(|bytes| DDict::try_create(&bytes));
@@ -315,7 +320,8 @@ impl<'a> Reader<'a> {
         Ok(tables)
     }
 
-    /// Checks and visits the pages of a tree that hold keys above `after`, until the budget ends or `visit` stops.
+    /// Checks and visits the pages of a tree that hold keys above `after`, until the budget ends or `visit`
+    /// stops.
     fn walk(&self, link: Link, after: Option<&[u8]>, visit: &mut dyn FnMut(&Page<'_>) -> Walked) -> Walked {
         let mut buffer = Vec::new();
         let page = Page::check(link, self.read(link.offset, link.len(), &mut buffer)?)?;

@@ -1,8 +1,9 @@
 //! How many bytes a job writes per sync while it gives way to the WAL.
 //!
-//! A sync costs a fixed latency and the transfer of its bytes. The step is sized so that both are equal: a smaller one would
-//! hardly shorten the WAL's wait, and a larger one could at most double the job's rate. An occasional tiny step, a *probe*,
-//! measures the latency. A sync without data would not, since it skips the journal and often the device.
+//! A sync costs a fixed latency and the transfer of its bytes. The step is sized so that both are equal: a
+//! smaller one would hardly shorten the WAL's wait, and a larger one could at most double the job's rate. An
+//! occasional tiny step, a *probe*, measures the latency. A sync without data would not, since it skips the
+//! journal and often the device.
 
 use crate::pace::STEP;
 use std::time::Duration;
@@ -61,7 +62,8 @@ impl SyncStep {
 mod tests {
     use super::*;
 
-    /// The steps in which 60 MB are written to a disk with this rate. `latency` returns the milliseconds of each sync.
+    /// The steps in which 60 MB are written to a disk with this rate. `latency` returns the milliseconds of
+    /// each sync.
     fn write(step: &mut SyncStep, rate: f64, latency: impl Fn(usize) -> f64) -> Vec<usize> {
         let mut steps = Vec::new();
         while steps.iter().sum::<usize>() < 60_000_000 {

@@ -308,7 +308,8 @@ pub(crate) const OLD_FORMAT_ROWS: &str = "taken_over";
 /// The key in `OWN` of the count of live bytes, 8 bytes big endian.
 pub(crate) const LIVE_BYTES: &str = "live_bytes";
 
-/// The key in `OWN` of the bytes that compression saves, in the same encoding. It is absent if there are none.
+/// The key in `OWN` of the bytes that compression saves, in the same encoding. It is absent if there are
+/// none.
 pub(crate) const SAVED_BYTES: &str = "saved_bytes";
 
 /// etcd's keys in `meta` that this crate writes.

@@ -1,4 +1,5 @@
-//! A store in a temporary file without a name. The file disappears when the process exits, so it is never synced.
+//! A store in a temporary file without a name. The file disappears when the process exits, so it is never
+//! synced.
 
 use crate::Target;
 use crate::error::{Error, failed};

@@ -13,7 +13,8 @@
 //! Reading all keys only reads the rows. Rows and values are in tables of the same redb database, so commits
 //! and snapshots include both.
 //!
-//! Bytes that no longer belong to a row are *dead*. A block is removed once all its bytes are dead. Until then the table `dead_values` counts its dead bytes. Repacking (`removal.rs`) limits their total.
+//! Bytes that no longer belong to a row are *dead*. A block is removed once all its bytes are dead. Until
+//! then the table `dead_values` counts its dead bytes. Repacking (`removal.rs`) limits their total.
 //!
 //! Invariant: every block but the last is full.
 

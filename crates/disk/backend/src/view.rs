@@ -103,7 +103,8 @@ impl RowReader<'_> {
         self.assemble(key, decode_row(key, stored)?)
     }
 
-    /// The tombstone flag and the record of a decoded row. A record whose value is stored apart is assembled in `room`.
+    /// The tombstone flag and the record of a decoded row. A record whose value is stored apart is assembled
+    /// in `room`.
     fn assemble<'a>(&'a mut self, key: &RowKey, row: Stored<'a>) -> Result<(bool, &'a [u8]), Error> {
         if let Stored::Whole { tombstone, record } = row {
             return Ok((tombstone, record));
@@ -411,9 +412,11 @@ impl View {
         self.health.guard_read(|| self.snapshot.read(key, &mut self.snapshot.durable.reader(), read))
     }
 
-    /// Visits the records at `keys` in place, each with its position in `keys`. Stops at the first missing record, and returns the number visited.
+    /// Visits the records at `keys` in place, each with its position in `keys`. Stops at the first missing
+    /// record, and returns the number visited.
     ///
-    /// The records are found by one scan until it has skipped `others` unwanted rows, and then by separate lookups. Unless `others` is 0, `keys` must be ascending.
+    /// The records are found by one scan until it has skipped `others` unwanted rows, and then by separate
+    /// lookups. Unless `others` is 0, `keys` must be ascending.
     ///
     /// # Errors
     /// If the disk fails.
@@ -474,7 +477,8 @@ impl View {
         self.health.guard_read(|| self.snapshot.scan(range, visit))
     }
 
-    /// Like [`View::for_each_row`], but reads a long value only if `is_wanted` accepts the record without it. Otherwise `visit` gets `None` for the record.
+    /// Like [`View::for_each_row`], but reads a long value only if `is_wanted` accepts the record without it.
+    /// Otherwise `visit` gets `None` for the record.
     ///
     /// # Errors
     /// When the disk fails. Rows visited before are valid.
@@ -561,7 +565,8 @@ impl View {
         let Some(ends) = self.health.guard_read(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
         let first = u128_of(ends.start());
         let last = u128_of(ends.end()) + 1;
-        // After a restore, the last row is a billion revisions above all others, which would then be in one range.
+        // After a restore, the last row is a billion revisions above all others, which would then be in one
+        // range.
         let previous = || {
             let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();
             Ok(row.map_err(failed)?.map(|(key, _)| u128_of(key.value()) + 1))

@@ -22,7 +22,8 @@ pub(crate) struct WriteBehind {
 }
 
 impl WriteBehind {
-    /// Begins to write `pages` once the earlier ones are written, and then to sync the file if `syncs` is set.
+    /// Begins to write `pages` once the earlier ones are written, and then to sync the file if `syncs` is
+    /// set.
     pub(crate) fn push(
         &mut self,
         disk: Arc<dyn StorageBackend>,

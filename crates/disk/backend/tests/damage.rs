@@ -24,7 +24,8 @@ fn open(path: &Path) -> Result<Backend, Error> {
     Backend::open(Storage::File(path.to_owned()), options())
 }
 
-/// Rows, long values, leases and a role, in trees of more than one level. Each table has a marked entry at its end.
+/// Rows, long values, leases and a role, in trees of more than one level. Each table has a marked entry at
+/// its end.
 fn fill(store: &Backend) {
     for main in 1..=ROWS {
         let length = if main % 100 == 0 { 5_000 } else { 20 };
@@ -130,7 +131,8 @@ fn a_flush_does_not_write_a_damaged_page_again() {
     assert_names(open(&path).and_then(|store| store.hash_tables()), &path);
 }
 
-/// Whole pages that are valid by themselves: an older version of the page, or one that was meant for another place.
+/// Whole pages that are valid by themselves: an older version of the page, or one that was meant for another
+/// place.
 #[test]
 fn a_lost_or_misplaced_write_is_damage() {
     let directory = tempfile::tempdir().unwrap();
@@ -207,7 +209,8 @@ fn an_unreadable_sector_is_damage_and_a_lack_of_memory_is_not() {
     }
 }
 
-/// The pages that matter are those whose damage a full read notices, or an open: these include redb's own tables.
+/// The pages that matter are those whose damage a full read notices, or an open: these include redb's own
+/// tables.
 #[test]
 fn a_scrub_in_steps_of_any_size_checks_every_page_that_matters() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Direct reads of long values. A failed one is repeated through redb, so only the calls to the disk show that they work.
+//! Direct reads of long values. A failed one is repeated through redb, so only the calls to the disk show
+//! that they work.
 
 use crate::common::{MemoryDisk, record};
 use backend::{Backend, Options, Row, RowKey, Seal, Storage, View, row_key};

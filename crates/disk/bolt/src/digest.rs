@@ -13,7 +13,8 @@ use crate::error::Error;
 /// The length of the digest, in bytes.
 pub const LENGTH: usize = 32;
 
-/// Computes a SHA-256 incrementally. This hash limits the speed of every backup and restore. It uses the crate `ring`, which is fast even on processors without SHA instructions.
+/// Computes a SHA-256 incrementally. This hash limits the speed of every backup and restore. It uses the
+/// crate `ring`, which is fast even on processors without SHA instructions.
 #[derive(Clone)]
 pub struct Digest(Context);
 

@@ -6,7 +6,8 @@
 //!
 //! **Idea.** One pass in order needs neither a free list nor a cache. [`Writer`] takes sorted pairs and
 //! writes the tree from left to right and bottom up; [`Reader`] reads it in the same order. Both hold a few
-//! pages per level of the tree, whatever the file's size. [`Scan`] reads the writer's output while it arrives.
+//! pages per level of the tree, whatever the file's size. [`Scan`] reads the writer's output while it
+//! arrives.
 //!
 //! # The format
 //!

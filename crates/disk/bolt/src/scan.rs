@@ -1,8 +1,9 @@
 //! Reads a database while its bytes arrive.
 //!
-//! A tree can be read only from its root, which is at the end of the file. But a file of [`Writer`](crate::Writer) has no unused
-//! pages, and has its leaves in order. So the pages of etcd's largest bucket, whose keys are revisions, are read as they arrive. The
-//! other pages are kept, and read as a database with holes afterwards.
+//! A tree can be read only from its root, which is at the end of the file. But a file of
+//! [`Writer`](crate::Writer) has no unused pages, and has its leaves in order. So the pages of etcd's largest
+//! bucket, whose keys are revisions, are read as they arrive. The other pages are kept, and read as a
+//! database with holes afterwards.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,7 +21,8 @@ const SHARED_PAGE: usize = 1 << 20;
 
 /// Reads a file of [`Writer`](crate::Writer) without seeking. Files of etcd need a [`Reader`].
 ///
-/// The pairs of each bucket are visited in order, as `(bucket, key, value)`, but the buckets are not. Damage causes no panic, but only a checksum of the file detects all of it.
+/// The pairs of each bucket are visited in order, as `(bucket, key, value)`, but the buckets are not. Damage
+/// causes no panic, but only a checksum of the file detects all of it.
 ///
 /// Memory use: the largest page, and all buckets except [`REVISIONS`].
 #[derive(Debug, Default)]
@@ -129,7 +131,8 @@ fn element(page: &[u8], flags: u16, number: usize) -> Option<Pair<'_>> {
     Some(rest.get(position..position + key + value)?.split_at(key))
 }
 
-/// Whether `key` has the form of etcd's revision keys: two numbers of eight bytes around `_`, followed by `t` for a deletion.
+/// Whether `key` has the form of etcd's revision keys: two numbers of eight bytes around `_`, followed by `t`
+/// for a deletion.
 fn is_revision(key: &[u8]) -> bool {
     matches!(key.get(8..), Some([b'_', 0, 0, 0, _, _, _, _, _] | [b'_', 0, 0, 0, _, _, _, _, _, b't']))
 }

@@ -8,7 +8,8 @@ use crate::writer::{PAGE, Pages};
 
 /// Values up to this length in bytes count as short, and go into leaves of one page.
 const SHORT: usize = PAGE / 8;
-/// Maximum size of a leaf with longer values, in bytes. Such a leaf spans several pages, since a page with a single value of 2,100 bytes would be half empty.
+/// Maximum size of a leaf with longer values, in bytes. Such a leaf spans several pages, since a page with a
+/// single value of 2,100 bytes would be half empty.
 const LONG_LEAF: usize = 8 * PAGE;
 
 /// One bucket's tree.

@@ -116,7 +116,8 @@ impl<F: Write> Writer<F> {
         Writer::begin(sink, 0, &[0; 2 * PAGE])
     }
 
-    /// A writer to `sink` without seeking, for pairs with this layout. The sink gets short writes, so it should have a buffer.
+    /// A writer to `sink` without seeking, for pairs with this layout. The sink gets short writes, so it
+    /// should have a buffer.
     ///
     /// # Errors
     /// [`Error::Io`].

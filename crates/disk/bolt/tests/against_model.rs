@@ -1,5 +1,5 @@
-//! Compares written and read pairs with a map, with sizes from zero to several MiB. `KEEP=directory` keeps the files, for
-//! bbolt's own `check`.
+//! Compares written and read pairs with a map, with sizes from zero to several MiB. `KEEP=directory` keeps
+//! the files, for bbolt's own `check`.
 
 use bolt::{MAX_KEY, PAGE, REVISIONS, Reader, Scan, Writer, digest};
 use std::collections::BTreeMap;

@@ -105,8 +105,8 @@ fn a_file_truncated_at_any_length_is_refused() {
     assert_eq!(read(&longer).unwrap(), whole);
 }
 
-/// Writes a few small numbers at random positions, so that pages refer to each other. Tree pages have
-/// no checksum, so the reader may return other pairs than were written. They must still form a valid database.
+/// Writes a few small numbers at random positions, so that pages refer to each other. Tree pages have no
+/// checksum, so the reader may return other pairs than were written. They must still form a valid database.
 #[test]
 fn damaged_pages_are_reported_or_yield_sorted_pairs() {
     let file = small_file();

@@ -1,11 +1,13 @@
-//! Classifies the contents of a data directory by the names of its files. The server, the search among the directories that settings can mean, the offline commands and `cairn apply` all use this classification.
+//! Classifies the contents of a data directory by the names of its files. The server, the search among the
+//! directories that settings can mean, the offline commands and `cairn apply` all use this classification.
 
 use std::path::Path;
 
 use crate::state::files::StateFile;
 use crate::{DataDir, Error, Replacement};
 
-/// The facts about a data directory that decide its [`Contents`]. A directory that does not exist has no names.
+/// The facts about a data directory that decide its [`Contents`]. A directory that does not exist has no
+/// names.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// The names in the data directory.
@@ -20,7 +22,8 @@ pub struct Listing {
     pub wal: Vec<String>,
     /// A restore has a working directory in or beside the data directory.
     pub has_restore: bool,
-    /// The database has applied entries. Only a starting server opens the database to check this, and only if the names do not show whether a member has run.
+    /// The database has applied entries. Only a starting server opens the database to check this, and only if
+    /// the names do not show whether a member has run.
     pub has_applied: bool,
 }
 
@@ -63,7 +66,8 @@ pub struct Contents {
     pub is_restored: bool,
 }
 
-/// How certain it is that a directory belongs to a member. If the settings can mean several directories, the one with the highest value is used.
+/// How certain it is that a directory belongs to a member. If the settings can mean several directories, the
+/// one with the highest value is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Presence {
     /// Nothing there belongs to a member.
@@ -92,7 +96,8 @@ impl Listing {
         let data = match (contains(&self.member, crate::DATABASE), has_segments(&self.wal)) {
             (false, _) if contains(&self.snapshots, crate::ETCD_DATABASE) => Data::Etcd,
             (true, true) => Data::Complete,
-            // With a separate WAL, etcd has only `snap` in `member`. So `snap` without a database shows a loss.
+            // With a separate WAL, etcd has only `snap` in `member`. So `snap` without a database shows a
+            // loss.
             (false, true) if has_run || contains(&self.member, "snap") => Data::LostDatabase,
             (false, true) => Data::OnlyWal,
             (_, false) if has_run => Data::LostWal,
@@ -155,7 +160,8 @@ impl DataDir {
             default_wal: self.list(&self.member.join("wal"))?,
             wal: self.list(&self.wal)?,
             has_restore: self.unfinished_restore().is_some(),
-            // If only the hard link `snap/db` is left, it may be the last copy of the data, so no new member must start here.
+            // If only the hard link `snap/db` is left, it may be the last copy of the data, so no new member
+            // must start here.
             has_applied: !self.has_database() && self.has_db_hard_link(),
         })
     }
@@ -182,7 +188,8 @@ mod tests {
 
     use super::*;
 
-    /// `data` has these files, and `log` is the separate WAL if a path names it. A path that ends in `/` is an empty directory.
+    /// `data` has these files, and `log` is the separate WAL if a path names it. A path that ends in `/` is
+    /// an empty directory.
     fn contents(paths: &str) -> Contents {
         let temporary = tempfile::tempdir().unwrap();
         let at = |path: &str| temporary.path().join("data").join(path);

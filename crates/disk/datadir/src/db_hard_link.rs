@@ -1,6 +1,8 @@
 //! The hard link `member/snap/db`, which makes Cairn's database appear at the path of etcd's.
 //!
-//! Start scripts for etcd treat a member without that file as empty, and backup scripts copy the file. It is a hard link because a copy of an empty file or of a symbolic link would have no data. If etcd itself is started, it cannot parse the file, and exits before it writes.
+//! Start scripts for etcd treat a member without that file as empty, and backup scripts copy the file. It is
+//! a hard link because a copy of an empty file or of a symbolic link would have no data. If etcd itself is
+//! started, it cannot parse the file, and exits before it writes.
 
 use std::path::{Path, PathBuf};
 
@@ -19,8 +21,8 @@ pub enum DbHardLink {
     Missing,
     /// A hard link to the member's database.
     Linked,
-    /// Something without data of its own: an empty file, a symbolic link, a copy of the database as `cp -r` makes of a
-    /// hard link, or the file that was about to replace the database at a crash.
+    /// Something without data of its own: an empty file, a symbolic link, a copy of the database as `cp -r`
+    /// makes of a hard link, or the file that was about to replace the database at a crash.
     StandIn,
     /// Another database of Cairn, or another state of this one.
     OtherDatabase,
@@ -29,7 +31,8 @@ pub enum DbHardLink {
 }
 
 impl DataDir {
-    /// Classifies the file at `member/snap/db`. Call this before the database is opened: opening changes the header, so that a copy would count as another database.
+    /// Classifies the file at `member/snap/db`. Call this before the database is opened: opening changes the
+    /// header, so that a copy would count as another database.
     pub fn db_hard_link(&self) -> Result<DbHardLink, Error> {
         let name = self.etcd_database();
         let Some(kind) = self.kind(&name)? else { return Ok(DbHardLink::Missing) };
@@ -56,7 +59,8 @@ impl DataDir {
         })
     }
 
-    /// Makes `member/snap/db` a hard link to the database, replacing any file there. Records in the state whether that path exists.
+    /// Makes `member/snap/db` a hard link to the database, replacing any file there. Records in the state
+    /// whether that path exists.
     ///
     /// # Errors
     /// The disk has failed, or the file system has no hard links.
@@ -69,7 +73,8 @@ impl DataDir {
         linked
     }
 
-    /// Tests whether a hard link to the database can be created in `member/snap`. The state does not prove that, since release 0.8.0 records the link even if it could not be created.
+    /// Tests whether a hard link to the database can be created in `member/snap`. The state does not prove
+    /// that, since release 0.8.0 records the link even if it could not be created.
     pub fn can_create_db_hard_link(&self) -> bool {
         let trial = self.snapshots().join(LINKING);
         let link = || {
@@ -80,7 +85,8 @@ impl DataDir {
         link().is_ok()
     }
 
-    /// Renames `member/snap/db` to the database, which must be missing. The next start creates the hard link again.
+    /// Renames `member/snap/db` to the database, which must be missing. The next start creates the hard link
+    /// again.
     pub fn adopt_db_hard_link(&self) -> Result<(), Error> {
         self.update(|state| state.deployment.has_db_hard_link = true)?;
         self.rename(&self.etcd_database(), &self.database())
@@ -92,8 +98,9 @@ impl DataDir {
         self.keep(&name, &name.with_extension(format!("found-{time}")))
     }
 
-    /// Makes room for [a copy](MemberState::into_copy): moves the database to where a repair at `time` would keep it, with
-    /// a copy of the state files, and returns that directory. The database moves last, so a start that finds it repeats this.
+    /// Makes room for [a copy](MemberState::into_copy): moves the database to where a repair at `time` would
+    /// keep it, with a copy of the state files, and returns that directory. The database moves last, so a
+    /// start that finds it repeats this.
     pub fn set_database_aside(&self, time: &str) -> Result<PathBuf, Error> {
         let aside = self.free_name(&self.kept(&Replacement::Repair(time.to_owned())).member)?;
         self.create_dir(&aside)?;

@@ -1,4 +1,5 @@
-//! The file system operations that a data directory needs beyond those of the WAL, and their implementation on this machine.
+//! The file system operations that a data directory needs beyond those of the WAL, and their implementation
+//! on this machine.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek, Write};
@@ -23,8 +24,9 @@ pub enum Kind {
     Link(PathBuf),
 }
 
-/// A [`Disk`] with directories and links. [`Disk::rename`] also moves files and directories to other directories; overlayfs
-/// returns `CrossesDevices` for a directory of a lower layer. A change of a name is durable only after [`Disk::sync_dir`].
+/// A [`Disk`] with directories and links. [`Disk::rename`] also moves files and directories to other
+/// directories; overlayfs returns `CrossesDevices` for a directory of a lower layer. A change of a name is
+/// durable only after [`Disk::sync_dir`].
 pub trait FileSystem: Disk {
     /// The contents of a file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
@@ -35,7 +37,8 @@ pub trait FileSystem: Disk {
         let mut start = Vec::new();
         self.open_to_read(path)?.take(length as u64).read_to_end(&mut start).map(|_| start)
     }
-    /// Creates a file that only its owner can read, and checks that the disk has room for `bytes`. Writes to the file fail before the disk is full.
+    /// Creates a file that only its owner can read, and checks that the disk has room for `bytes`. Writes to
+    /// the file fail before the disk is full.
     fn create_large(&self, path: &Path, bytes: u64) -> io::Result<Box<dyn LargeFile>>;
     /// Fails if the disk of `dir` has less free space than a member needs for its next writes.
     fn check_reserve(&self, _dir: &Path) -> io::Result<()> {
@@ -67,10 +70,11 @@ pub trait FileSystem: Disk {
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()>;
     /// Removes a directory with its contents.
     fn remove_all(&self, dir: &Path) -> io::Result<()>;
-    /// Copies a file, a link or a directory without its contents, with its mode and owner. A file's data are synced.
+    /// Copies a file, a link or a directory without its contents, with its mode and owner. A file's data are
+    /// synced.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service that runs as
-    /// another user.
+    /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service
+    /// that runs as another user.
     fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()>;
     /// False if `path` is known to belong to another user than root.
     fn belongs_to_root(&self, _path: &Path) -> bool {
@@ -192,7 +196,8 @@ impl FileSystem for Local {
     }
 
     fn are_mounted_apart(&self, one: &Path, other: &Path) -> bool {
-        // Device numbers do not show a bind mount. Linux compares the mounts of a rename before it looks for the file.
+        // Device numbers do not show a bind mount. Linux compares the mounts of a rename before it looks for
+        // the file.
         let renamed = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
         renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }

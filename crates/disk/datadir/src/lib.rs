@@ -1,6 +1,9 @@
 //! The data directory of a member or a replica.
 //!
-//! Besides its database and its WAL, a member has small *state files* that record its role, its identity and what has happened to it. They decide whether the member may vote, so each must survive a crash whole, and a damaged file must not be read as another value. Together they are one [`MemberState`]. No other crate names these files, and one table decides what each state [permits](MemberState::permits).
+//! Besides its database and its WAL, a member has small *state files* that record its role, its identity and
+//! what has happened to it. They decide whether the member may vote, so each must survive a crash whole, and
+//! a damaged file must not be read as another value. Together they are one [`MemberState`]. No other crate
+//! names these files, and one table decides what each state [permits](MemberState::permits).
 //!
 //! ```text
 //! DATA/member/cairn.redb    the database
@@ -10,18 +13,20 @@
 //! DATA/member/NAME          the state files
 //! ```
 //!
-//! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`, except by a
-//! [`Replacement`] of it or a restore. [`Listing::contents`] decides what a directory holds.
+//! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`,
+//! except by a [`Replacement`] of it or a restore. [`Listing::contents`] decides what a directory holds.
 //!
-//! One checksummed superblock would be simpler than separate files, but the last release must be able to open the
-//! directory after a rollback. So the names and encodings are those of that release.
+//! One checksummed superblock would be simpler than separate files, but the last release must be able to open
+//! the directory after a rollback. So the names and encodings are those of that release.
 //!
 //! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
 //!
 //! # Terms
 //!
-//! - A *replica* copies a cluster from its *sources* without being a member. A *standby* is a replica that is kept in order to be *promoted* to the first member of a new cluster.
-//! - In a *handover*, the old cluster is *fenced* (it refuses writes) and passes all its data to the promoted replica.
+//! - A *replica* copies a cluster from its *sources* without being a member. A *standby* is a replica that is
+//!   kept in order to be *promoted* to the first member of a new cluster.
+//! - In a *handover*, the old cluster is *fenced* (it refuses writes) and passes all its data to the promoted
+//!   replica.
 //! - An *incarnation* is a number that distinguishes a cluster from its successors with the same cluster ID.
 //! - A *conversion* rewrites etcd's data directory in Cairn's format, and an *export* does the reverse.
 //! - A *forced start* is a start with `--force-new-cluster`.
@@ -149,7 +154,8 @@ impl DataDir {
         Backend::open(storage, options)
     }
 
-    /// Reads how far the database at `path` has applied its log. Returns `None` if the file is not an intact database of Cairn. The file stays unchanged, and another process may have it open.
+    /// Reads how far the database at `path` has applied its log. Returns `None` if the file is not an intact
+    /// database of Cairn. The file stays unchanged, and another process may have it open.
     pub fn log_position(&self, path: &Path) -> Result<Option<LogPosition>, Error> {
         let Some(file) = found(self.fs.open_to_read(path)).map_err(Error::io("open", path))? else {
             return Ok(None);
@@ -230,7 +236,9 @@ impl DataDir {
         self.has_segments(&self.wal)
     }
 
-    /// True if the WAL has no segment, and nothing suggests that its disk is merely unmounted. The signs of an unmounted disk are a missing WAL directory outside `member`, or a broken link. A bare mount point cannot be distinguished from an emptied directory.
+    /// True if the WAL has no segment, and nothing suggests that its disk is merely unmounted. The signs of
+    /// an unmounted disk are a missing WAL directory outside `member`, or a broken link. A bare mount point
+    /// cannot be distinguished from an emptied directory.
     pub fn is_wal_removed(&self) -> Result<bool, Error> {
         let is_inside = self.wal.starts_with(&self.member) && !self.exists(&self.wal)?;
         let is_present = is_inside || self.size(&self.wal)?.is_some() || planted::is("unmounted-wal-empties");
@@ -252,7 +260,8 @@ impl DataDir {
         self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0)) && !self.has_db_hard_link()
     }
 
-    /// True if `member/snap/db` is a database of Cairn. A hard link to the member's own database counts even if its header is damaged.
+    /// True if `member/snap/db` is a database of Cairn. A hard link to the member's own database counts even
+    /// if its header is damaged.
     pub fn has_db_hard_link(&self) -> bool {
         self.fs.is_same_file(&self.etcd_database(), &self.database())
             || self.fs.read_start(&self.etcd_database(), 4).is_ok_and(|start| start == b"redb")
@@ -277,7 +286,8 @@ impl DataDir {
         segments.try_for_each(|name| self.remove_file(&self.wal.join(name)))
     }
 
-    /// Locks `member` until the guard is dropped. Every process that runs, converts or replaces a member holds this lock.
+    /// Locks `member` until the guard is dropped. Every process that runs, converts or replaces a member
+    /// holds this lock.
     pub fn lock(&self) -> Result<Box<dyn Guard>, Error> {
         self.lock_dir(&self.member)
     }
@@ -317,7 +327,8 @@ impl DataDir {
 
     /// The size of the file at `path`, following links: 0 for a directory, and `None` if nothing is there.
     fn size(&self, path: &Path) -> Result<Option<u64>, Error> {
-        // Only a link is resolved: below /proc/PID/root, the resolved path would name a file of another mount namespace.
+        // Only a link is resolved: below /proc/PID/root, the resolved path would name a file of another mount
+        // namespace.
         let kind = match self.kind(path)? {
             Some(Kind::Link(_)) => self.kind(&self.resolve(path)?)?,
             kind => kind,

@@ -8,9 +8,13 @@
 //! | change the WAL, if it is elsewhere | new | | old | continues |
 //! | give the old one its final name | new | | | has nothing to do |
 //!
-//! etcd cannot recover from a crash that leaves no `member`. So a conversion exchanges the two names atomically where the file system can, and the database in `member` shows whether the conversion has committed. overlayfs cannot rename a directory of a lower layer, such as one that is part of an image: the old directory is copied then, and removed once the copy is complete.
+//! etcd cannot recover from a crash that leaves no `member`. So a conversion exchanges the two names
+//! atomically where the file system can, and the database in `member` shows whether the conversion has
+//! committed. overlayfs cannot rename a directory of a lower layer, such as one that is part of an image: the
+//! old directory is copied then, and removed once the copy is complete.
 //!
-//! A WAL outside of `member` may be a volume, which cannot be renamed. Its files are moved instead, through a subdirectory.
+//! A WAL outside of `member` may be a volume, which cannot be renamed. Its files are moved instead, through a
+//! subdirectory.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -53,7 +57,8 @@ impl Replacement {
         }
     }
 
-    /// The name of the directory under construction within the directory of a separate WAL. It differs from the name of the new `member`, since the WAL's directory may be the data directory.
+    /// The name of the directory under construction within the directory of a separate WAL. It differs from
+    /// the name of the new `member`, since the WAL's directory may be the data directory.
     fn building_wal(&self) -> String {
         if self.is_conversion() { self.building() } else { format!(".{}", self.kept_wal()) }
     }
@@ -90,7 +95,8 @@ impl Replacement {
         }
     }
 
-    /// True if this is the name that the old `member` has from the commit of a replacement until its last step.
+    /// True if this is the name that the old `member` has from the commit of a replacement until its last
+    /// step.
     pub(crate) fn is_aside(name: &str) -> bool {
         name.ends_with(ASIDE) && Self::of_unfinished(name).is_some()
     }
@@ -117,7 +123,8 @@ pub struct Kept {
 pub struct Staged {
     steps: Steps,
     new: DataDir,
-    /// The lock on the new directory. It moves with the directory, and so excludes other processes from the new member until the last step.
+    /// The lock on the new directory. It moves with the directory, and so excludes other processes from the
+    /// new member until the last step.
     _lock: Box<dyn Guard>,
 }
 
@@ -127,7 +134,8 @@ impl Staged {
         &self.new
     }
 
-    /// Puts the new member in place, durably. If this fails, [`DataDir::recover`] leaves the old member or the new one.
+    /// Puts the new member in place, durably. If this fails, [`DataDir::recover`] leaves the old member or
+    /// the new one.
     pub fn commit(self) -> Result<Kept, Error> {
         let Steps { dir, why, building, .. } = &self.steps;
         let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
@@ -158,10 +166,11 @@ impl Drop for Staged {
 impl DataDir {
     /// Begins to build a member that is to replace this one, which the caller has recovered and locked.
     ///
-    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and unless etcd is involved, the
-    /// state of an [emptied](crate::MemberState::into_empty) machine.
+    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and unless etcd
+    /// is involved, the state of an [emptied](crate::MemberState::into_empty) machine.
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
-        // The mount would move away with the old `member`, and cover the new WAL with the old one after the next boot.
+        // The mount would move away with the old `member`, and cover the new WAL with the old one after the
+        // next boot.
         if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
             let why = "the WAL's disk is mounted inside this directory. Mount that disk elsewhere, and pass \
                        its path as --wal-dir";
@@ -202,7 +211,8 @@ impl DataDir {
         }
         match self.separate_wal()? {
             Some(wal) if *why != Replacement::Create && self.exists(&wal)? => {
-                // A recovery finds the WAL's staging directory through the new `member`, so that name must be durable first.
+                // A recovery finds the WAL's staging directory through the new `member`, so that name must be
+                // durable first.
                 self.sync(&self.root)?;
                 let staging = wal.join(why.building_wal());
                 new.wal = staging.join("wal");
@@ -218,12 +228,14 @@ impl DataDir {
         Ok(staged)
     }
 
-    /// Completes a replacement or a restore that was interrupted after its commit, and removes replacements under construction.
+    /// Completes a replacement or a restore that was interrupted after its commit, and removes replacements
+    /// under construction.
     pub fn recover(&self) -> Result<(), Error> {
         // If this user may not read `member`, report that before any other error.
         self.list(&self.member)?;
         let mut names = self.list(&self.root)?;
-        // Earlier releases change the WAL last, so only the WAL's directory may show an unfinished replacement.
+        // Earlier releases change the WAL last, so only the WAL's directory may show an unfinished
+        // replacement.
         names.extend(self.list(&self.wal)?);
         let unfinished: BTreeSet<_> =
             names.iter().filter_map(|name| Replacement::of_unfinished(name)).collect();
@@ -231,7 +243,8 @@ impl DataDir {
         self.recover_restore()
     }
 
-    /// Renames `member` to `member-damaged-TIME`, as a repair does, without creating a new one. Returns the new path.
+    /// Renames `member` to `member-damaged-TIME`, as a repair does, without creating a new one. Returns the
+    /// new path.
     pub fn set_aside(&self, time: String) -> Result<PathBuf, Error> {
         self.keep(&self.member, &self.kept(&Replacement::Repair(time)).member)
     }
@@ -243,7 +256,8 @@ impl DataDir {
         Kept { member: above.join(why.kept()), wal: is_separate.then(|| self.wal.join(why.kept_wal())) }
     }
 
-    /// True if this replacement has moved any of the old files, so that the member must not start with the rest.
+    /// True if this replacement has moved any of the old files, so that the member must not start with the
+    /// rest.
     pub fn has_committed(&self, why: &Replacement) -> Result<bool, Error> {
         let Kept { member, wal } = self.kept(why);
         // Earlier releases move the WAL of a repair first.
@@ -254,7 +268,8 @@ impl DataDir {
     /// The directories in which conversions have kept the old files.
     pub fn converted(&self) -> Result<Vec<PathBuf>, Error> {
         let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
-        // Matches the names from `keep`, with an optional number. An operator's copy or archive has another suffix.
+        // Matches the names from `keep`, with an optional number. An operator's copy or archive has another
+        // suffix.
         let is_kept = |name: &String| {
             let (stem, number) = name.split_once('.').unwrap_or((name, "1"));
             kept.iter().any(|kept| kept == stem) && number.parse::<u16>().is_ok()
@@ -273,7 +288,8 @@ impl DataDir {
         Ok(converted)
     }
 
-    /// Deletes the files that were [kept](Replacement::Removal) of the removed members that `is_obsolete` selects by their IDs.
+    /// Deletes the files that were [kept](Replacement::Removal) of the removed members that `is_obsolete`
+    /// selects by their IDs.
     pub fn delete_removed(&self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), Error> {
         for why in self.list(&self.root)?.iter().filter_map(|name| Replacement::of_kept(name)) {
             if matches!(why, Replacement::Removal(id) if is_obsolete(id)) {
@@ -284,7 +300,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// True if Cairn leaves files of this name beside `member`, and a start would not mistake them for a member.
+    /// True if Cairn leaves files of this name beside `member`, and a start would not mistake them for a
+    /// member.
     pub fn is_leftover(name: &str) -> bool {
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
@@ -317,7 +334,8 @@ impl DataDir {
         self.sync(from)
     }
 
-    /// Renames `old` to `kept`, or to `kept.2`, `kept.3` and so on if that name is taken. Returns the new path.
+    /// Renames `old` to `kept`, or to `kept.2`, `kept.3` and so on if that name is taken. Returns the new
+    /// path.
     pub(crate) fn keep(&self, old: &Path, kept: &Path) -> Result<PathBuf, Error> {
         let free = self.free_name(kept)?;
         self.rename(old, &free).map(|()| free)
@@ -422,7 +440,8 @@ impl Steps {
         if let Some(staging) = self.wal_staging()? {
             let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
             dir.sync(&staging)?;
-            // As long as `new` exists, all files in the WAL's directory belong to the old WAL. In a conversion, earlier releases empty `new` without renaming it.
+            // As long as `new` exists, all files in the WAL's directory belong to the old WAL. In a
+            // conversion, earlier releases empty `new` without renaming it.
             if dir.exists(&new)? && (!self.why.is_conversion() || dir.has_segments(&new)?) {
                 dir.create_dir(&old)?;
                 dir.sync(&staging)?;

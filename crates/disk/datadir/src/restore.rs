@@ -1,9 +1,11 @@
 //! Puts a restored member into a data directory that has none.
 //!
-//! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A WAL that is outside of the
-//! data directory, or on a disk within it, is built in the same way in or beside its own directory.
+//! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A
+//! WAL that is outside of the data directory, or on a disk within it, is built in the same way in or beside
+//! its own directory.
 //!
-//! A restore uses and removes only working directories that [a restore has created](DataDir::is_workspace). If another file has the name, the restore appends `-cairn` to it.
+//! A restore uses and removes only working directories that [a restore has created](DataDir::is_workspace).
+//! If another file has the name, the restore appends `-cairn` to it.
 //!
 //! | step | after a crash |
 //! |---|---|
@@ -28,13 +30,15 @@ const DOWNLOADING: &str = ".downloading";
 /// The endings that are appended to either suffix to find a free name, in the order of preference.
 const ENDINGS: [&str; 2] = ["", "-cairn"];
 
-/// The empty file that distinguishes a working directory from an operator's directory of that name. It is created first, and removed last.
+/// The empty file that distinguishes a working directory from an operator's directory of that name. It is
+/// created first, and removed last.
 const MARKER: &str = ".cairn-workspace";
 
 /// The only segment of a restored WAL.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// A locked working directory of a restore. It is removed when dropped. But if an interrupted restore has left it, it is only emptied, and so keeps a new member from starting until a restore succeeds.
+/// A locked working directory of a restore. It is removed when dropped. But if an interrupted restore has
+/// left it, it is only emptied, and so keeps a new member from starting until a restore succeeds.
 pub struct Workspace {
     /// The data directory that is being restored.
     place: DataDir,
@@ -45,7 +49,8 @@ pub struct Workspace {
 }
 
 impl Workspace {
-    /// Creates the working directory within `target` if that exists, since it may be a mount point, and otherwise beside it. Removes the files of an earlier attempt.
+    /// Creates the working directory within `target` if that exists, since it may be a mount point, and
+    /// otherwise beside it. Removes the files of an earlier attempt.
     fn new(place: &DataDir, target: &Path, suffix: &str) -> Result<Workspace, Error> {
         let [within, beside] = workspaces(target, suffix);
         let (path, was_left) = place.choose(if place.size(target)?.is_some() { within } else { beside })?;
@@ -67,7 +72,8 @@ impl Workspace {
         &self.path
     }
 
-    /// Empties the working directory at `path` on this machine, for a process that exits without dropping its `Workspace`.
+    /// Empties the working directory at `path` on this machine, for a process that exits without dropping its
+    /// `Workspace`.
     pub fn abandon(path: &Path) -> std::io::Result<()> {
         Ok(DataDir::new(path, None).empty(path)?)
     }
@@ -94,7 +100,8 @@ pub struct Restoring {
 }
 
 impl Restoring {
-    /// The directory of the new member. The caller must sync the files that it creates there, and write the [log ID](crate::Identity::log_id) that binds the WAL to the member.
+    /// The directory of the new member. The caller must sync the files that it creates there, and write the
+    /// [log ID](crate::Identity::log_id) that binds the WAL to the member.
     pub fn dir(&self) -> &DataDir {
         &self.new
     }
@@ -104,7 +111,8 @@ impl Restoring {
         &self.workspaces
     }
 
-    /// Puts the restored member in place, durably. If this fails, [`DataDir::recover`] leaves the whole member or none.
+    /// Puts the restored member in place, durably. If this fails, [`DataDir::recover`] leaves the whole
+    /// member or none.
     pub fn commit(&self) -> Result<(), Error> {
         let place = &self.workspaces[0].place;
         self.new.update(|state| state.deployment.is_named_by_restore = true)?;
@@ -154,7 +162,8 @@ impl DataDir {
     /// The working directory of a restore that is running or was interrupted.
     pub fn unfinished_restore(&self) -> Option<PathBuf> {
         let all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
-        // A directory that cannot be read counts, since root may have run the restore for a service's user. So does one with a `member` and no marker, which may be meant for this data directory too.
+        // A directory that cannot be read counts, since root may have run the restore for a service's user.
+        // So does one with a `member` and no marker, which may be meant for this data directory too.
         all.flatten()
             .filter(|path| self.is_directory(path))
             .find(|path| self.is_workspace(path).unwrap_or(true) || self.is_directory(&path.join("member")))
@@ -179,7 +188,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// True if the restore in `built` has committed: this data directory has the WAL with that restore's log ID, and no database yet. The WAL may belong to another member, so it is only read.
+    /// True if the restore in `built` has committed: this data directory has the WAL with that restore's log
+    /// ID, and no database yet. The WAL may belong to another member, so it is only read.
     fn is_committed_in(&self, built: &Path) -> Result<bool, Error> {
         let Some(id) = self.with_member(built.join("member")).log_id()? else { return Ok(false) };
         let segment = self.wal.join(FIRST_SEGMENT);
@@ -195,7 +205,8 @@ impl DataDir {
         self.create_all(&self.root)?;
         self.sync_name(&self.root)?;
         if self.exists(&self.wal)? {
-            // The data directory or the WAL's may be a new mount, which belongs to root. The other one shows the service's user.
+            // The data directory or the WAL's may be a new mount, which belongs to root. The other one shows
+            // the service's user.
             if let Some(model) = [&self.root, &self.wal].into_iter().find(|dir| !self.fs.belongs_to_root(dir))
             {
                 self.own_as(model, &self.resolve(&self.wal)?)?;
@@ -212,7 +223,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Removes the working directories that no restore has locked. Errors are ignored, since a leftover harms no member.
+    /// Removes the working directories that no restore has locked. Errors are ignored, since a leftover harms
+    /// no member.
     fn remove_workspaces(&self) {
         for (target, suffix) in [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)] {
             let paths = workspaces(target, suffix).into_iter().flatten();
@@ -227,7 +239,8 @@ impl DataDir {
         self.remove_all(dir)
     }
 
-    /// True for a directory that has the marker file, or is empty, as it is just before the marker is created and after it is removed. False for a link.
+    /// True for a directory that has the marker file, or is empty, as it is just before the marker is created
+    /// and after it is removed. False for a link.
     fn is_workspace(&self, path: &Path) -> Result<bool, Error> {
         if !self.is_directory(path) {
             return Ok(false);
@@ -240,7 +253,8 @@ impl DataDir {
         matches!(self.kind(path), Ok(Some(Kind::Directory)))
     }
 
-    /// Chooses the path of a working directory: one that an earlier restore has left (with `true`), or else a free one (with `false`).
+    /// Chooses the path of a working directory: one that an earlier restore has left (with `true`), or else a
+    /// free one (with `false`).
     fn choose(&self, paths: [PathBuf; 2]) -> Result<(PathBuf, bool), Error> {
         if let Some(left) = paths.iter().find(|path| self.is_workspace(path).unwrap_or(false)) {
             return Ok((left.clone(), true));
@@ -283,7 +297,9 @@ impl DataDir {
         missing.into_iter().try_for_each(|dir| self.sync_parent(dir))
     }
 
-    /// Syncs the parent of a directory that a killed restore may have created. Errors are ignored if the parent cannot be opened or synced, as on a read-only squashfs root, since the restore cannot have created anything there.
+    /// Syncs the parent of a directory that a killed restore may have created. Errors are ignored if the
+    /// parent cannot be opened or synced, as on a read-only squashfs root, since the restore cannot have
+    /// created anything there.
     pub(crate) fn sync_name(&self, dir: &Path) -> Result<(), Error> {
         let harmless = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::ReadOnlyFilesystem];
         match self.sync_parent(dir) {

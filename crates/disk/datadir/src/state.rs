@@ -1,10 +1,11 @@
-//! The role, identity and history of a member, as one value that is stored in the state files of its data directory.
+//! The role, identity and history of a member, as one value that is stored in the state files of its data
+//! directory.
 //!
-//! [`DataDir::state`](crate::DataDir::state) reads the value, and [`DataDir::update`](crate::DataDir::update) changes
-//! it. [`MemberState::permits`] decides what a member in that state may do.
+//! [`DataDir::state`](crate::DataDir::state) reads the value, and [`DataDir::update`](crate::DataDir::update)
+//! changes it. [`MemberState::permits`] decides what a member in that state may do.
 //!
-//! A change of role constructs a new value from the old one. Each constructor here lists every part of the state, so a
-//! new fact does not compile until each of them has kept or dropped it.
+//! A change of role constructs a new value from the old one. Each constructor here lists every part of the
+//! state, so a new fact does not compile until each of them has kept or dropped it.
 
 pub(crate) mod files;
 mod hints;
@@ -24,7 +25,8 @@ use self::origin::{Origin, Parent};
 use self::repair::RepairRecord;
 use self::replica::{CompetingReplica, ReplicaRecord, ReplicaStage};
 
-/// Everything that a data directory records besides its database and its WAL. The default is that of an empty directory.
+/// Everything that a data directory records besides its database and its WAL. The default is that of an empty
+/// directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
     /// Whether the directory belongs to a member or a replica.
@@ -48,7 +50,8 @@ pub struct MemberState {
 pub struct Role {
     /// Set for a replica, and for a member that was promoted from one.
     pub replica: Option<ReplicaRecord>,
-    /// The incarnation to which this member's cluster has handed over, and which therefore has all of its data.
+    /// The incarnation to which this member's cluster has handed over, and which therefore has all of its
+    /// data.
     pub handed_over: Option<u64>,
     /// The `--replica-of` with which a replica has joined its cluster. That flag is ignored afterwards.
     pub former_sources: Vec<String>,
@@ -86,7 +89,8 @@ impl Role {
     }
 }
 
-/// The facts that distinguish two directories with the same member and cluster IDs. Those IDs are not enough, since they are computed from flags.
+/// The facts that distinguish two directories with the same member and cluster IDs. Those IDs are not enough,
+/// since they are computed from flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The state from which a restored or promoted cluster began.
@@ -101,12 +105,15 @@ pub struct Identity {
 
 /// The random IDs of a member's data directory and of those of its peers.
 ///
-/// The lowest bit of an ID shows how far it can be trusted. An ID that a directory has had since its creation is odd. A directory of etcd or of an earlier release gets its ID later, so an older image of the same directory would get a different one. Such IDs are even, and a peer is never refused for them.
+/// The lowest bit of an ID shows how far it can be trusted. An ID that a directory has had since its creation
+/// is odd. A directory of etcd or of an earlier release gets its ID later, so an older image of the same
+/// directory would get a different one. Such IDs are even, and a peer is never refused for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryIds {
     /// This directory's ID; zero if it has none.
     pub own: u64,
-    /// The directory IDs by member ID. Removed members stay listed, so that a member of an earlier cluster is refused even before it learns of a removal.
+    /// The directory IDs by member ID. Removed members stay listed, so that a member of an earlier cluster is
+    /// refused even before it learns of a removal.
     pub peers: BTreeMap<u64, u64>,
 }
 
@@ -128,7 +135,8 @@ pub struct Distrust {
 pub enum Outdated {
     /// The directory is an old image of a member of that cluster.
     OldImage,
-    /// The directory belongs to a second cluster on the same machines. The text explains that to the operator.
+    /// The directory belongs to a second cluster on the same machines. The text explains that to the
+    /// operator.
     OtherCluster(String),
 }
 
@@ -219,20 +227,26 @@ pub struct Standbys {
 pub struct Deployment {
     /// Requests on the peer port must be signed with the cluster secret.
     pub requires_signatures: bool,
-    /// `member/snap/db` is a hard link to the database, or becomes one once a repair has created the database.
+    /// `member/snap/db` is a hard link to the database, or becomes one once a repair has created the
+    /// database.
     pub has_db_hard_link: bool,
-    /// At the member's first start, its settings named this directory. So the directory is not one that an earlier release chose by misreading the settings.
+    /// At the member's first start, its settings named this directory. So the directory is not one that an
+    /// earlier release chose by misreading the settings.
     pub is_named_by_settings: bool,
-    /// A restore has created this member, so the directory is not one that an earlier release chose by misreading the settings. Unlike [`Self::is_named_by_settings`], this does not hide the member from settings that name this directory under etcd's rules.
+    /// A restore has created this member, so the directory is not one that an earlier release chose by
+    /// misreading the settings. Unlike [`Self::is_named_by_settings`], this does not hide the member from
+    /// settings that name this directory under etcd's rules.
     pub is_named_by_restore: bool,
     /// The `--rejoin-token` with which the cluster last had this member.
     pub rejoin_token: Option<String>,
-    /// This member of etcd may be converted, whichever program supervises it. The operator or an export has allowed that.
+    /// This member of etcd may be converted, whichever program supervises it. The operator or an export has
+    /// allowed that.
     pub allows_conversion: bool,
 }
 
 impl MemberState {
-    /// Moves the record of a finished repair from the data directory into `member`, since releases before 0.7.0 always store it in the data directory. Also drops a damaged record in the data directory.
+    /// Moves the record of a finished repair from the data directory into `member`, since releases before
+    /// 0.7.0 always store it in the data directory. Also drops a damaged record in the data directory.
     pub fn tidy_repair_record(&mut self) {
         if let Some(record) = self.operations.running_repair.clone() {
             self.operations.set_repair(record);
@@ -240,7 +254,8 @@ impl MemberState {
         self.unreadable.retain(|file| !(file.file == files::StateFile::RepairInProgress && file.is_damaged));
     }
 
-    /// The state of a replica with this record. Nothing remains that binds the directory to one member of one cluster.
+    /// The state of a replica with this record. Nothing remains that binds the directory to one member of one
+    /// cluster.
     #[must_use]
     pub fn into_replica(self, record: ReplicaRecord) -> MemberState {
         MemberState {
@@ -262,7 +277,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a replica that has become the only member of a new cluster. `record` is in its last stage.
+    /// The state of a replica that has become the only member of a new cluster. `record` is in its last
+    /// stage.
     #[must_use]
     pub fn into_promoted(self, record: ReplicaRecord, origin: Origin) -> MemberState {
         let directory_ids = self.identity.directory_ids;
@@ -281,7 +297,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a replica that has joined its cluster with its data, and has the identity of that new member.
+    /// The state of a replica that has joined its cluster with its data, and has the identity of that new
+    /// member.
     #[must_use]
     pub fn into_joined(self, former_sources: Vec<String>) -> MemberState {
         MemberState {
@@ -295,7 +312,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a member that `--force-new-cluster` has made a cluster of its own. Its log is now that cluster's.
+    /// The state of a member that `--force-new-cluster` has made a cluster of its own. Its log is now that
+    /// cluster's.
     #[must_use]
     pub fn into_forced(self) -> MemberState {
         let Distrust { has_lost_entries: _, outdated: _, differs_from_majority, removed } = self.distrust;
@@ -332,7 +350,9 @@ impl MemberState {
         }
     }
 
-    /// The state once a copy of a database and its WAL has replaced the member's own. The copy may be an older state of this member, so the marks for lost entries and an outdated directory stay. The directory IDs are dropped, so that peers do not recognize the directory by its old ID.
+    /// The state once a copy of a database and its WAL has replaced the member's own. The copy may be an
+    /// older state of this member, so the marks for lost entries and an outdated directory stay. The
+    /// directory IDs are dropped, so that peers do not recognize the directory by its old ID.
     #[must_use]
     pub fn into_copy(self) -> MemberState {
         let Identity { origin, log_id, began_empty: _, directory_ids: _ } = self.identity;

@@ -1,4 +1,5 @@
-//! The file operations that the log needs, as traits, so that tests and the simulator can replace the real disk.
+//! The file operations that the log needs, as traits, so that tests and the simulator can replace the real
+//! disk.
 //!
 //! Every method of [`RealDisk`] is one or two system calls; policy belongs to the callers.
 
@@ -60,7 +61,8 @@ impl Locked {
 
 impl Drop for Locked {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that was just forked still has it open, until it calls exec. If unlocking fails, closing unlocks a little later.
+        // Closing the file is not enough: a child process that was just forked still has it open, until it
+        // calls exec. If unlocking fails, closing unlocks a little later.
         let _ = self.0.unlock();
     }
 }
@@ -97,7 +99,8 @@ pub trait DiskFile: Send + Sync {
     fn size(&self) -> io::Result<u64>;
     /// Fills `buf` from `offset`; `UnexpectedEof` if the file ends before.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes all of `buf` at `offset`, growing the file if needed. Durable only after [`DiskFile::sync_data`].
+    /// Writes all of `buf` at `offset`, growing the file if needed. Durable only after
+    /// [`DiskFile::sync_data`].
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes everything written so far durable, and the size if it changed.
     fn sync_data(&self) -> io::Result<()>;
@@ -123,8 +126,8 @@ pub trait DiskFile: Send + Sync {
     }
 }
 
-/// Gives a new file or directory the owner of the directory that it is in: root may start the member of a service that
-/// runs as another user.
+/// Gives a new file or directory the owner of the directory that it is in: root may start the member of a
+/// service that runs as another user.
 pub fn own_as_directory(file: &File, path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
@@ -221,7 +224,8 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        // After a failure ext4 keeps the part that it could reserve. That is all the free space, which the database needs, so it is released.
+        // After a failure ext4 keeps the part that it could reserve. That is all the free space, which the
+        // database needs, so it is released.
         let before = self.metadata()?.len();
         platform::preallocate(self, size).inspect_err(|_| _ = File::set_len(self, before))
     }

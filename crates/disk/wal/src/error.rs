@@ -45,7 +45,8 @@ pub enum WalError {
 }
 
 impl WalError {
-    /// True if records that were written cannot be read any more: they are corrupt, or their file is truncated or missing.
+    /// True if records that were written cannot be read any more: they are corrupt, or their file is
+    /// truncated or missing.
     pub fn is_damage(&self) -> bool {
         matches!(self, WalError::Damaged { .. } | WalError::Gap { .. })
     }

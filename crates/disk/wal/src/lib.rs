@@ -42,16 +42,20 @@
 //!
 //! A cut is also refused if it would remove entries up to the database's index or the commit index.
 //!
-//! A crash does not make a file shorter than its synced length. So a last segment that ends before the length in its
-//! first record was truncated, and is refused. A segment of an earlier release gets that record with its next batch.
+//! A crash does not make a file shorter than its synced length. So a last segment that ends before the length
+//! in its first record was truncated, and is refused. A segment of an earlier release gets that record with
+//! its next batch.
 //!
 //! Three kinds of loss look like the regular end of the log: the truncation of a segment that could not be
-//! preallocated, a deleted last segment, and zeroed last records. They are detected only if the database or the
-//! commit index is ahead of the remaining log.
+//! preallocated, a deleted last segment, and zeroed last records. They are detected only if the database or
+//! the commit index is ahead of the remaining log.
 //!
-//! A batch may itself contain sectors of zeros, and one flipped bit would then make it look torn. So the next mark is written right after such a batch, without waiting for the next one. A sector that cannot be read is damage. A [`LogScrub`] finds damage while the log is in use.
+//! A batch may itself contain sectors of zeros, and one flipped bit would then make it look torn. So the next
+//! mark is written right after such a batch, without waiting for the next one. A sector that cannot be read
+//! is damage. A [`LogScrub`] finds damage while the log is in use.
 //!
-//! Ahead of small batches, the reserved space is overwritten with zeros, which makes a sync cheaper (`zeros.rs`).
+//! Ahead of small batches, the reserved space is overwritten with zeros, which makes a sync cheaper
+//! (`zeros.rs`).
 //!
 //! # Reading while it is written
 //! Raft keeps the end of the log in memory. Older entries, for a follower that is behind, are read back by a
@@ -62,7 +66,9 @@
 //! further call and the member stops. A restart reads what is on the disk.
 //!
 //! # Terms
-//! *Behind* a record or an index always means later in the log. The *head* of a segment is its first records, and the *tail* of the log is its end. A *reservation* is the record with the length that is reserved for a segment's file. `planted::is` enables a deliberate bug, in test builds only.
+//! *Behind* a record or an index always means later in the log. The *head* of a segment is its first records,
+//! and the *tail* of the log is its end. A *reservation* is the record with the length that is reserved for a
+//! segment's file. `planted::is` enables a deliberate bug, in test builds only.
 //!
 //! # Left out
 //! The crate has no thread: the owner calls [`Wal::prepare`] between batches.

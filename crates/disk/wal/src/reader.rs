@@ -1,6 +1,9 @@
 //! Reads the log while it is being written, for followers that need entries older than those in memory.
 //!
-//! A later entry with the same index overwrites an earlier one, so only the last version counts. The reader scans the durable part of the log once, and divides it into *runs* of about [`STRIDE`] bytes, whose offsets it keeps. An entry that overwrites another begins a new run and removes the runs from its index on. So the remaining runs, in order, are the current log.
+//! A later entry with the same index overwrites an earlier one, so only the last version counts. The reader
+//! scans the durable part of the log once, and divides it into *runs* of about [`STRIDE`] bytes, whose
+//! offsets it keeps. An entry that overwrites another begins a new run and removes the runs from its index
+//! on. So the remaining runs, in order, are the current log.
 //!
 //! ```text
 //!   written:   1 2 3 4 5 │ 4' 5' 6' │ 7' …          runs: 1 at ▲, 4 at △
@@ -130,7 +133,8 @@ impl LogReader {
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, WalError> {
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
-        // A read that fails or panics may leave the map inconsistent with its scan. The map is taken out, so that it is dropped in that case.
+        // A read that fails or panics may leave the map inconsistent with its scan. The map is taken out, so
+        // that it is dropped in that case.
         let mut known = std::mem::take(&mut *map);
         let result = loop {
             let view = self.view();
@@ -151,8 +155,8 @@ impl LogReader {
         }
     }
 
-    /// Whether this segment is still part of the log. A released one may be truncated while it is read, so the
-    /// result of a read counts only if this holds afterwards.
+    /// Whether this segment is still part of the log. A released one may be truncated while it is read, so
+    /// the result of a read counts only if this holds afterwards.
     pub(crate) fn keeps(&self, seq: u64) -> bool {
         Frontier::lock(&self.frontier).segments[0].seq <= seq
     }
@@ -253,7 +257,8 @@ impl LogReader {
             at += 1;
             let end = map.runs.get(at).map_or(Index(u64::MAX), |next| next.first);
             let (file, path, size) = self.open(view, run.seq)?;
-            // The read is limited to this run, since the reader would otherwise read ahead many times its length.
+            // The read is limited to this run, since the reader would otherwise read ahead many times its
+            // length.
             let size = map
                 .runs
                 .get(at)

@@ -55,8 +55,9 @@ impl Encoder {
         self.record(Kind::Metadata, Some([metadata, &[]]));
     }
 
-    /// A checksum record, which continues the chain as the first record of a segment. It states that the file has at least
-    /// `length` bytes for as long as it is the last segment. etcd ignores the data of such a record.
+    /// A checksum record, which continues the chain as the first record of a segment. It states that the file
+    /// has at least `length` bytes for as long as it is the last segment. etcd ignores the data of such a
+    /// record.
     pub(crate) fn reservation(&mut self, length: u64) {
         let length = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
         self.record(Kind::Crc, Some([&length, &reservation_check(length)]));
@@ -114,7 +115,8 @@ impl Encoder {
     }
 }
 
-/// The data of a mark: its offset, and a checksum over segment, offset and chain. So a copy of a mark elsewhere, such as in a WAL that a client has stored as a value, is not mistaken for one.
+/// The data of a mark: its offset, and a checksum over segment, offset and chain. So a copy of a mark
+/// elsewhere, such as in a WAL that a client has stored as a value, is not mistaken for one.
 pub(crate) fn mark_proof(crc: u32, seq: u64, offset: u64) -> [u8; 8] {
     let mut proof = [0; 8];
     proof[..4].copy_from_slice(&(offset as u32).to_le_bytes());

@@ -143,7 +143,8 @@ fn recover_last(
 
     let offset = reader.at;
     let size = reader.size;
-    // A crash does not shorten a file. If the zeros behind the last record are still there, only zeros were lost.
+    // A crash does not shorten a file. If the zeros behind the last record are still there, only zeros were
+    // lost.
     if size < reserved && (bad.is_some() || size - offset < FRAME as u64) {
         let reason = format!(
             "the file was truncated: it has {size} of the {reserved} bytes that were reserved for it"

@@ -230,7 +230,8 @@ impl Replay {
         Ok(())
     }
 
-    /// The hard state after recovery. A torn batch may have kept the entries of a new term and lost the hard state behind them. No vote of that term was sent then, so the result has the new term and no vote.
+    /// The hard state after recovery. A torn batch may have kept the entries of a new term and lost the hard
+    /// state behind them. No vote of that term was sent then, so the result has the new term and no vote.
     pub(crate) fn final_state(&self) -> HardState {
         let last_term = self.terms.back().map_or(Term(0), |&(_, term)| term);
         if last_term > self.state.term {

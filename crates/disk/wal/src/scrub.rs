@@ -1,4 +1,5 @@
-//! Checks the durable part of the log in steps, to find damage before a restart or a follower needs those records.
+//! Checks the durable part of the log in steps, to find damage before a restart or a follower needs those
+//! records.
 
 use raft::Index;
 
@@ -14,7 +15,8 @@ pub struct LogScrub {
     /// The segments that this pass has not begun yet, the oldest last.
     waiting: Vec<SegmentName>,
     current: Option<Position>,
-    /// The number of the segment after the last one that was checked, and the checksum with which it must begin.
+    /// The number of the segment after the last one that was checked, and the checksum with which it must
+    /// begin.
     chain: Option<(u64, u32)>,
 }
 
@@ -36,7 +38,8 @@ impl LogReader {
     /// Checks that a restart would find the files that are in use. It reads none of them.
     ///
     /// # Errors
-    /// [`WalError::Damaged`] if a segment was deleted, or the last one was replaced or truncated. Others if the disk fails.
+    /// [`WalError::Damaged`] if a segment was deleted, or the last one was replaced or truncated. Others if
+    /// the disk fails.
     pub fn check_files(&self) -> Result<(), WalError> {
         let damaged = |name: SegmentName, offset, what: &str| {
             Err(WalError::Damaged {
@@ -45,7 +48,9 @@ impl LogReader {
                 reason: format!("the file was {what}"),
             })
         };
-        // The writer creates a segment's file before it adds the segment to the view, and deletes the file after removing the segment. So a segment that is in the view both before and after the listing must be listed.
+        // The writer creates a segment's file before it adds the segment to the view, and deletes the file
+        // after removing the segment. So a segment that is in the view both before and after the listing must
+        // be listed.
         let view = self.view();
         let listed = list_segments(&*self.disk, &self.dir)?;
         let kept = self.view().segments;

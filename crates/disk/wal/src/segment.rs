@@ -211,7 +211,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The position of the first byte that is not zero. Compares whole pages at once, since new segments are mostly zeros.
+/// The position of the first byte that is not zero. Compares whole pages at once, since new segments are
+/// mostly zeros.
 fn first_nonzero(bytes: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let pages = bytes.chunks(ZEROS.len());

@@ -2,8 +2,8 @@
 //!
 //! A power loss during a sync leaves any subset of the sectors of that batch; the others read as before, and
 //! since the log only grows into zeros, they are zeros. So in a torn batch the first bad record has at least
-//! one sector that is all zeros from the record on. A flipped bit or a misplaced sector does not look like that,
-//! unless the batch has such a sector of its own ([`could_look_torn`]).
+//! one sector that is all zeros from the record on. A flipped bit or a misplaced sector does not look like
+//! that, unless the batch has such a sector of its own ([`could_look_torn`]).
 //!
 //! Only the last batch can be torn. Every batch begins with a mark, which is written after everything before
 //! it was synced. A mark behind the bad record proves that the record had been durable and may have been
@@ -22,7 +22,9 @@ pub(crate) enum BadRecord {
     Damaged(String),
 }
 
-/// Whether one flipped bit could make this batch, written at `offset`, look torn. That is so if the batch's part of some sector has at most one bit set, or if a sector ends with eight bytes that could be a frame with one bit set.
+/// Whether one flipped bit could make this batch, written at `offset`, look torn. That is so if the batch's
+/// part of some sector has at most one bit set, or if a sector ends with eight bytes that could be a frame
+/// with one bit set.
 pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     let has_two_bits = |bytes: &[u8]| {
         let mut bits = 0;
@@ -121,7 +123,8 @@ fn is_missing(reader: &mut Reader<'_>, from: u64) -> Result<bool, WalError> {
     Ok(reader.bytes(from, to - from)?.iter().all(|&b| b == 0))
 }
 
-/// Whether the few bytes from `body` to the end of the file are a complete record with data. If so, the record's frame is damaged, and the file was not truncated.
+/// Whether the few bytes from `body` to the end of the file are a complete record with data. If so, the
+/// record's frame is damaged, and the file was not truncated.
 fn is_whole_record(reader: &mut Reader<'_>, body: u64) -> Result<bool, WalError> {
     let rest = reader.bytes(body, reader.size - body)?;
     let has_data =

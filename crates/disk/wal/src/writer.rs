@@ -60,7 +60,8 @@ pub struct Wal {
     marked_at: u64,
     /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
     needs_mark: bool,
-    /// The length of the last segment's file, if the next batch has to record it: an earlier release began that segment.
+    /// The length of the last segment's file, if the next batch has to record it: an earlier release began
+    /// that segment.
     unrecorded: Option<u64>,
     /// The index of the entry appended last.
     last: Index,
@@ -266,8 +267,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Records that the last segment may become shorter, for a log that etcd continues: etcd repairs a torn tail by
-    /// truncating the file. The next [`Wal::open`] protects the segment again.
+    /// Records that the last segment may become shorter, for a log that etcd continues: etcd repairs a torn
+    /// tail by truncating the file. The next [`Wal::open`] protects the segment again.
     pub fn allow_truncation(&mut self) -> Result<(), WalError> {
         self.begin()?;
         self.encoder.reservation(0);
@@ -298,8 +299,9 @@ impl Wal {
     }
 
     /// Does work that later batches would otherwise wait for: creates the next segment once this one is half
-    /// full, begins it once this one is full, and writes zeros ahead of small batches and a mark behind those that
-    /// need one. Call it after a sync, when no request waits. If no file can be created, the current segment grows until one can.
+    /// full, begins it once this one is full, and writes zeros ahead of small batches and a mark behind those
+    /// that need one. Call it after a sync, when no request waits. If no file can be created, the current
+    /// segment grows until one can.
     pub fn prepare(&mut self) -> Result<(), WalError> {
         self.check()?;
         if self.offset >= self.options.segment_bytes && self.encoder.buf.is_empty() {
@@ -340,9 +342,9 @@ impl Wal {
         self.kept = usize::try_from(bytes.div_ceil(self.options.segment_bytes)).unwrap_or(usize::MAX);
     }
 
-    /// Removes the segments without entries behind `index`, which a durable snapshot must cover, unless they are
-    /// [kept](Wal::keep). The last segment always stays. Returns the removed files open: truncating or dropping them frees their space, which takes
-    /// long and can be done on another thread.
+    /// Removes the segments without entries behind `index`, which a durable snapshot must cover, unless they
+    /// are [kept](Wal::keep). The last segment always stays. Returns the removed files open: truncating or
+    /// dropping them frees their space, which takes long and can be done on another thread.
     pub fn release_to(&mut self, index: Index) -> Result<Vec<Box<dyn DiskFile>>, WalError> {
         self.check()?;
         let needed = recovery::first_needed(&self.segments, index).unwrap_or(0);
@@ -407,7 +409,8 @@ impl Wal {
         self.size() - older as u64 * self.options.segment_bytes
     }
 
-    /// The index to [release](Wal::release_to) so that the log has at most `bytes`, but at least two segments. `None` if the log is within that limit.
+    /// The index to [release](Wal::release_to) so that the log has at most `bytes`, but at least two
+    /// segments. `None` if the log is within that limit.
     pub fn excess(&self, bytes: u64) -> Option<Index> {
         let allowed = usize::try_from(bytes / self.options.segment_bytes).unwrap_or(usize::MAX).max(2);
         let surplus = self.segments.len().saturating_sub(allowed.max(self.kept));
@@ -507,8 +510,8 @@ fn write_and_sync(file: &dyn DiskFile, bytes: &[u8], offset: u64) -> Result<(), 
     file.sync_data().map_err(|e| ("sync", e))
 }
 
-/// Creates the file for the next segment and reserves its space. On a nearly full disk the segment grows as it is
-/// written.
+/// Creates the file for the next segment and reserves its space. On a nearly full disk the segment grows as
+/// it is written.
 fn make_next(disk: &dyn Disk, dir: &Path, size: u64) -> Result<Box<dyn DiskFile>, WalError> {
     let path = dir.join(NEXT);
     let created = match disk.create(&path) {

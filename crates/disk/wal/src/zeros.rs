@@ -4,7 +4,9 @@
 //! change of that mark to the journal. Where zeros were written before, a sync writes only the data. Readers
 //! see no difference.
 //!
-//! Such space is written twice, and for a large batch the journal is a small part of the cost. So zeros are written only while most of the recent bytes have come in small batches. Under Kubernetes they have not: pods would overwrite the zeros of each small lease update.
+//! Such space is written twice, and for a large batch the journal is a small part of the cost. So zeros are
+//! written only while most of the recent bytes have come in small batches. Under Kubernetes they have not:
+//! pods would overwrite the zeros of each small lease update.
 
 use std::io;
 
@@ -41,7 +43,8 @@ impl ZerosAhead {
         self.balance = (self.balance + weight).clamp(-RECENT, RECENT);
     }
 
-    /// Writes the next zeros behind `log_end` if less than a small batch of them is left, and small batches prevail. The file does not grow.
+    /// Writes the next zeros behind `log_end` if less than a small batch of them is left, and small batches
+    /// prevail. The file does not grow.
     ///
     /// # Errors
     /// Those of the file. These zeros are not written again.

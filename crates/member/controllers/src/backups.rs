@@ -1,6 +1,9 @@
-//! The member's side of scheduled backups: when it may write them, and whether a restore drill has reproduced its state.
+//! The member's side of scheduled backups: when it may write them, and whether a restore drill has reproduced
+//! its state.
 //!
-//! The backup writer ([`backup::run`]) has a thread of its own, which can neither run read rounds nor propose entries. The writer requests both through [`QuorumRequests`], which the member serves on one of its async runtimes.
+//! The backup writer ([`backup::run`]) has a thread of its own, which can neither run read rounds nor propose
+//! entries. The writer requests both through [`QuorumRequests`], which the member serves on one of its async
+//! runtimes.
 
 use std::time::Duration;
 
@@ -24,24 +27,28 @@ use crate::{LocalMember, MembershipHost};
 /// How long the writer waits for a read round or a commit.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the stop, this stays below the
-/// 30 seconds that Kubernetes and the systemd unit allow.
+/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the
+/// stop, this stays below the 30 seconds that Kubernetes and the systemd unit allow.
 pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
-/// The time that is left after [`LAST_UPLOAD`] for backing up the last writes. If backups are already failing, this shorter limit also replaces [`LAST_UPLOAD`].
+/// The time that is left after [`LAST_UPLOAD`] for backing up the last writes. If backups are already
+/// failing, this shorter limit also replaces [`LAST_UPLOAD`].
 pub const LAST_WRITES: Duration = Duration::from_secs(5);
 
-/// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload once it has closed its connections.
+/// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload
+/// once it has closed its connections.
 pub async fn wind_down(host: &impl LocalMember, control: &Control) {
     if host.raft().is_leader() && !has_handed_over(host.engine()) {
         let limit = if control.status().failures == 0 { LAST_UPLOAD } else { LAST_WRITES };
-        // The flush needs a quorum, and may time out when all members stop together. The writer logs what is missing when it exits.
+        // The flush needs a quorum, and may time out when all members stop together. The writer logs what is
+        // missing when it exits.
         let _ = clock::timeout(host, limit, control.flush()).await;
     }
     control.wind_down();
 }
 
-/// Lets the backup writer save the remaining writes and exit. Call it once the member acknowledges no more writes. `elapsed` is the time since the shutdown began.
+/// Lets the backup writer save the remaining writes and exit. Call it once the member acknowledges no more
+/// writes. `elapsed` is the time since the shutdown began.
 pub fn finish(control: &Control, elapsed: Duration) {
     control.finish(LAST_UPLOAD.saturating_sub(elapsed) + LAST_WRITES);
 }
@@ -80,7 +87,8 @@ pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
     host.cluster().members.values().map(backup::Member::from).collect()
 }
 
-/// Whether the member `id` is a voter that responds and runs Cairn. Implements [`backup::Source::should_register`].
+/// Whether the member `id` is a voter that responds and runs Cairn. Implements
+/// [`backup::Source::should_register`].
 pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
@@ -93,12 +101,14 @@ pub(crate) fn own_flags(host: &impl LocalMember) -> Option<StateChange> {
     Some(StateChange::from(&Change::Flags(host.id(), flags)))
 }
 
-/// Records that the data of `member` differs from the majority's, so that this leader or a later one writes a new full backup.
+/// Records that the data of `member` differs from the majority's, so that this leader or a later one writes a
+/// new full backup.
 pub(crate) async fn distrust(host: &impl LocalMember, member: u64) {
     if host.cluster().backups == Record::default() {
         return;
     }
-    // If this member is the diverged leader, its writer can still publish a backup, so wait until the writer has stopped.
+    // If this member is the diverged leader, its writer can still publish a backup, so wait until the writer
+    // has stopped.
     while member == host.id() && leading_term(host.engine()).is_some() {
         host.sleep(host.settings().heartbeat).await;
     }
@@ -120,12 +130,14 @@ pub struct QuorumRequests {
 }
 
 impl QuorumRequests {
-    /// Whether a quorum confirms that this member leads in `term`. If so, it has applied all that was committed before the call.
+    /// Whether a quorum confirms that this member leads in `term`. If so, it has applied all that was
+    /// committed before the call.
     pub async fn confirm(&self, engine: &Engine, clock: &impl Clock, term: u64) -> bool {
         self.request(clock, Request::ReadRound).await && leading_term(engine) == Some(term)
     }
 
-    /// Commits a change of the backup record in `term`. Returns true once it is applied. Implements [`backup::Source::record`].
+    /// Commits a change of the backup record in `term`. Returns true once it is applied. Implements
+    /// [`backup::Source::record`].
     pub async fn record(&self, clock: &impl Clock, change: Change, term: u64) -> bool {
         self.request(clock, Request::Commit(change, Term(term))).await
     }
@@ -161,7 +173,9 @@ impl QuorumRequests {
     }
 }
 
-/// The hash of the member's own store at the last revision of `route`, the chain of backups that a drill restores. None if that revision is compacted. Compute the hash before the drill, which may last longer than the time between two compactions.
+/// The hash of the member's own store at the last revision of `route`, the chain of backups that a drill
+/// restores. None if that revision is compacted. Compute the hash before the drill, which may last longer
+/// than the time between two compactions.
 pub fn expected_hash(store: &Store, route: &Route) -> Option<HashKv> {
     let revision = route.log.last().map_or(route.full.revision, |part| part.revision);
     store.hash_kv_with(revision, LongValues::Unread).ok()

@@ -1,7 +1,7 @@
 //! The HTTP requests that the controllers of different members exchange on the peer port.
 //!
-//! Each file has the functions that send the requests of one subject, and those that respond to them. [`api::access`] has the
-//! paths, and defines who may call each.
+//! Each file has the functions that send the requests of one subject, and those that respond to them.
+//! [`api::access`] has the paths, and defines who may call each.
 
 pub mod applied_members;
 pub mod hashes;
@@ -69,13 +69,15 @@ pub fn policy(member: &impl LocalMember) -> Policy {
     }
 }
 
-/// The error response for a caller that [`api::access`] refuses on this route, or None if the caller is allowed. Every request must pass this check before [`respond`].
+/// The error response for a caller that [`api::access`] refuses on this route, or None if the caller is
+/// allowed. Every request must pass this check before [`respond`].
 pub fn refusal(member: &impl LocalMember, route: Route, caller: Caller) -> Option<Response<Bytes>> {
     let AccessDecision::Refuse(reason) = access::decide(route, caller, policy(member)) else { return None };
     Some(error(StatusCode::FORBIDDEN, &format!("permission denied: {reason}")))
 }
 
-/// True if this member has no credential that its own access policy accepts for a repair. Members with the same settings would then refuse its repair, and a new machine with its credentials.
+/// True if this member has no credential that its own access policy accepts for a repair. Members with the
+/// same settings would then refuse its repair, and a new machine with its credentials.
 pub fn lacks_credential(host: &impl RepairHost) -> bool {
     let policy = policy(host);
     let own = Caller { is_signed: policy.has_secret, certificate: host.certificate(), is_root: false };

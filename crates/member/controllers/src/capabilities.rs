@@ -1,6 +1,9 @@
-//! Checks that all members understand one of Cairn's own log entries (`proto/cairnpb/log.proto`) before it is proposed.
+//! Checks that all members understand one of Cairn's own log entries (`proto/cairnpb/log.proto`) before it is
+//! proposed.
 //!
-//! The cluster version does not distinguish Cairn from etcd, or one release from another. So the members are queried before a feature is enabled. Entries that only continue a feature, such as a compaction floor or the end of a fence, need no check.
+//! The cluster version does not distinguish Cairn from etcd, or one release from another. So the members are
+//! queried before a feature is enabled. Entries that only continue a feature, such as a compaction floor or
+//! the end of a fence, need no check.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -33,13 +36,15 @@ impl Capability {
             // If the member skips this entry, the check before a fence detects that.
             Capability::Incarnation => true,
             Capability::Fence => false,
-            // Once tenancy is on, every member has passed this check before. `cairn status` reports a member that lacks a rule.
+            // Once tenancy is on, every member has passed this check before. `cairn status` reports a member
+            // that lacks a rule.
             Capability::Tenancy => cluster.tenancy.is_on(),
         }
     }
 }
 
-/// The reason why one of Cairn's own entries cannot be proposed. Each variant has the name of the member concerned.
+/// The reason why one of Cairn's own entries cannot be proposed. Each variant has the name of the member
+/// concerned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CapabilityError {
     /// The member runs etcd, and would skip the entry or stop at it.
@@ -48,7 +53,8 @@ pub enum CapabilityError {
     /// The member does not respond, so it may run etcd.
     #[error("member {0} does not respond; start it, or remove it from the cluster")]
     Silent(String),
-    /// The member has another incarnation than this member, because one of the two skipped that entry while it ran etcd.
+    /// The member has another incarnation than this member, because one of the two skipped that entry while
+    /// it ran etcd.
     #[error(
         "member {0} has missed entries that the promotion of a replica needs, while it ran etcd; \
          replace it first"
@@ -88,7 +94,8 @@ async fn require(
     }
 }
 
-/// Sends the first request of the replica protocol to a member, and checks the incarnation in the response. etcd does not know the request.
+/// Sends the first request of the replica protocol to a member, and checks the incarnation in the response.
+/// etcd does not know the request.
 async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), CapabilityError> {
     let greeting = wire::encode(&wire::Request::default());
     let request = client::post(wire::PATH, "application/octet-stream", greeting);
@@ -112,7 +119,8 @@ pub(crate) async fn probe(
         let signed = addressed(other.id, request.clone());
         let refusal = match host.send(&url, signed, Signing::Signed, limit).await {
             Ok(response) if response.status() == StatusCode::OK => return Ok(response.into_body()),
-            // The member has not proved that it has the cluster secret. Its response to an unsigned request shows whether it runs etcd.
+            // The member has not proved that it has the cluster secret. Its response to an unsigned request
+            // shows whether it runs etcd.
             Err(ClientError::Io(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 host.send(&url, request.clone(), Signing::Unsigned, limit).await
             }

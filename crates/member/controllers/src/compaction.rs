@@ -18,10 +18,12 @@ pub trait CompactionHost: LocalMember {
     /// The progress of the compactor.
     fn compaction(&self) -> &CompactionProgress;
 
-    /// The newest revision that was current at least `ago` of cluster uptime ago, according to the stored time index.
+    /// The newest revision that was current at least `ago` of cluster uptime ago, according to the stored
+    /// time index.
     fn revision_ago(&self, ago: Duration) -> Option<i64>;
 
-    /// Notifies the time index that the member has applied all writes that it acknowledged before its restart.
+    /// Notifies the time index that the member has applied all writes that it acknowledged before its
+    /// restart.
     fn note_caught_up(&self) {}
 
     /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` stays.
@@ -29,7 +31,8 @@ pub trait CompactionHost: LocalMember {
         false
     }
 
-    /// The resource other than the quota that this process is too short of to keep history, if any. The text continues a sentence that begins with the member's name.
+    /// The resource other than the quota that this process is too short of to keep history, if any. The text
+    /// continues a sentence that begins with the member's name.
     fn shortage(&self) -> impl Future<Output = Option<&'static str>> {
         async { None }
     }

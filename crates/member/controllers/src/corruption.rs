@@ -8,20 +8,24 @@
 //! | of sums | every five seconds | the leader | the alarm `CORRUPT` |
 //! | of its own consistency | after each start, and when another check names the member | every member | no alarm: see `consistency_status` |
 //!
-//! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
-//! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
-//! minutes reads its rows once in that time, in the background. The fourth reads nothing: each member sums up what it
-//! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
-//! have no such sums.
+//! The first two hash the whole store on every member when they run. The third compares the hashes that each
+//! member made at its last compactions: the compactor hashes the history that it is about to compact, so a
+//! member that compacts every five minutes reads its rows once in that time, in the background. The fourth
+//! reads nothing: each member sums up what it applies, and keeps a checksum of its users, roles, leases,
+//! member list and revision ([`apply::Sums`]). Members of etcd have no such sums.
 //!
-//! Two members differ only if their hashes contradict each other ([`HashKv::contradicts`]), which hashes of one history never
-//! do, whenever they are taken. So no comparison is repeated to confirm it.
+//! Two members differ only if their hashes contradict each other ([`HashKv::contradicts`]), which hashes of
+//! one history never do, whenever they are taken. So no comparison is repeated to confirm it.
 //!
-//! A majority decides which members are damaged (`findings`). If one check leaves no majority, the other checks run too, and a difference that still names no member raises the alarm for member ID 0. While an alarm is raised, the leader repeats all checks, and clears the alarm when its cause is gone (`causes`). Data that may be damaged is not copied to other members (`copies`). While the member lists differ, a majority proves nothing (`member_lists`).
+//! A majority decides which members are damaged (`findings`). If one check leaves no majority, the other
+//! checks run too, and a difference that still names no member raises the alarm for member ID 0. While an
+//! alarm is raised, the leader repeats all checks, and clears the alarm when its cause is gone (`causes`).
+//! Data that may be damaged is not copied to other members (`copies`). While the member lists differ, a
+//! majority proves nothing (`member_lists`).
 //!
-//! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was compacted, as etcd does.
-//! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
-//! compacting.
+//! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was
+//! compacted, as etcd does. Hashing that took more than 50 ms pauses for twenty times as long as it took, so
+//! that no client can keep a disk busy by compacting.
 
 mod causes;
 pub(crate) mod consistency_status;
@@ -52,15 +56,18 @@ use crate::{LocalMember, RepairHost, Transport, repair};
 /// The delay before a request for a hash is retried.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// While an alarm repeats the comparison of all data, each comparison is followed by a pause of this many times its duration.
+/// While an alarm repeats the comparison of all data, each comparison is followed by a pause of this many
+/// times its duration.
 const PAUSE_FACTOR: u32 = 4;
 
 /// What the comparison of members needs.
 pub trait CorruptionHost: LocalMember + Transport {
-    /// Hashes the store at a revision, where 0 is the current one. [`long_values`] decides whether long values are read. The call must not block the caller.
+    /// Hashes the store at a revision, where 0 is the current one. [`long_values`] decides whether long
+    /// values are read. The call must not block the caller.
     fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, ReadError>>;
 
-    /// The state with which this member's log began, if it is known. Members that began with different ones are not compared.
+    /// The state with which this member's log began, if it is known. Members that began with different ones
+    /// are not compared.
     fn first_state(&self) -> Option<HeaderValue>;
 
     /// Whether a peer may still have its data from before a restore. Such a peer is not compared.
@@ -92,7 +99,8 @@ enum ComparisonError {
     NoReadRound(#[from] engine::Error),
 }
 
-/// Runs the periodic checks while this member leads, and the check of its own consistency in any role. Never returns.
+/// Runs the periodic checks while this member leads, and the check of its own consistency in any role. Never
+/// returns.
 pub(crate) async fn monitor(host: &impl RepairHost) {
     let monitor = Monitor { host, causes: Mutex::default() };
     tokio::join!(
@@ -130,7 +138,8 @@ impl<H: RepairHost> Monitor<'_, H> {
                     continue;
                 }
                 findings = findings.and(compare_sums(host).await);
-                // If the leader was damaged during the check, only its own two hashes differ. Another comparison shows the majority.
+                // If the leader was damaged during the check, only its own two hashes differ. Another
+                // comparison shows the majority.
                 if damaged(host, &findings).contains(&UNKNOWN_MEMBER) {
                     findings = findings.and(compare_all(host).await);
                 }
@@ -157,7 +166,8 @@ impl<H: RepairHost> Monitor<'_, H> {
         }
     }
 
-    /// Periodically compares the sums. Also compares all data if the sums leave no majority, if an alarm is raised, or if the check before a snapshot has found a difference.
+    /// Periodically compares the sums. Also compares all data if the sums leave no majority, if an alarm is
+    /// raised, or if the check before a snapshot has found a difference.
     async fn check_sums(&self) {
         let host = self.host;
         let mut pause_ends = host.now();
@@ -202,7 +212,8 @@ impl<H: RepairHost> Monitor<'_, H> {
             if raised(host).contains(&id) {
                 continue;
             }
-            // If the alarm for member 0 refuses writes already, the member is named even during its repair, because that alarm is cleared by the member's removal.
+            // If the alarm for member 0 refuses writes already, the member is named even during its repair,
+            // because that alarm is cleared by the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
                 tracing::warn!(
                     "member-id" = format!("{id:x}"),
@@ -242,7 +253,9 @@ impl<H: RepairHost> Monitor<'_, H> {
     }
 }
 
-/// Whether a hash reads long values. Normally their stored checksums are enough, since the scrub finds damage in the values. During an alarm, the comparison decides whose data a repair discards, so a member must show that it can read its own.
+/// Whether a hash reads long values. Normally their stored checksums are enough, since the scrub finds damage
+/// in the values. During an alarm, the comparison decides whose data a repair discards, so a member must show
+/// that it can read its own.
 pub fn long_values(host: &impl LocalMember) -> LongValues {
     if raised(host).is_empty() { LongValues::Unread } else { LongValues::Read }
 }
@@ -297,7 +310,9 @@ async fn compare_compaction(host: &impl CorruptionHost, hash: &HashKv) -> Findin
     Findings::of_compaction(host.id(), hash, &request_hashes(host, hash.revision).await)
 }
 
-/// Compares the hashes of the compactions above the revision `checked`, from the latest to the oldest. Stops at a compaction whose hashes differ, or for which all members have the same hash. In the second case, `checked` moves to that compaction.
+/// Compares the hashes of the compactions above the revision `checked`, from the latest to the oldest. Stops
+/// at a compaction whose hashes differ, or for which all members have the same hash. In the second case,
+/// `checked` moves to that compaction.
 async fn compare_new_compactions(host: &impl CorruptionHost, checked: &mut i64) -> Findings {
     let members: Vec<u64> = host.cluster().members.keys().copied().collect();
     let mut hashes = host.store().compacted_hashes();
@@ -337,7 +352,8 @@ pub(crate) async fn initial(host: &impl CorruptionHost) -> Result<(), InitialChe
     let deadline = host.now() + timeout;
     let (responses, is_undecided) = loop {
         let (responses, sums) = tokio::join!(request_hashes(host, hash.revision), compare_sums(host));
-        // This member may be behind, so a peer's higher revision is no difference. The comparison for compactions has that rule.
+        // This member may be behind, so a peer's higher revision is no difference. The comparison for
+        // compactions has that rule.
         let findings = Findings::of_compaction(host.id(), &hash, &responses).and(sums);
         let is_undecided = findings.is_undecided(host.id(), &host.cluster().voters());
         // Members that start at the same time cannot respond yet, and may have the same data as this one.

@@ -1,7 +1,9 @@
-//! Decides whether a peer's log has the same history as this member's, and whether this member's log is that of its cluster.
+//! Decides whether a peer's log has the same history as this member's, and whether this member's log is that
+//! of its cluster.
 //!
-//! The IDs of a cluster and its members follow from flags. A restore, an emptied directory and a clone all keep them, and Raft
-//! cannot distinguish these from the real member. So members present three more things, which [`decide`] compares:
+//! The IDs of a cluster and its members follow from flags. A restore, an emptied directory and a clone all
+//! keep them, and Raft cannot distinguish these from the real member. So members present three more things,
+//! which [`decide`] compares:
 //!
 //! | what | identifies | detects |
 //! |---|---|---|
@@ -9,9 +11,13 @@
 //! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
 //! | a random number | the process | a clone |
 //!
-//! etcd presents no origin. A restored member calls the peers that were restored with it *unconfirmed*, until they present its origin or a probe shows that they were restored too. It admits a peer without an origin only if that peer is confirmed, or was added after the restore. A disk that was only rolled back is admitted, and Raft recovers its entries ([`crate::leadership::lost_entries`]).
+//! etcd presents no origin. A restored member calls the peers that were restored with it *unconfirmed*, until
+//! they present its origin or a probe shows that they were restored too. It admits a peer without an origin
+//! only if that peer is confirmed, or was added after the restore. A disk that was only rolled back is
+//! admitted, and Raft recovers its entries ([`crate::leadership::lost_entries`]).
 //!
-//! [`Identity`] holds what a member has learned. Neither it nor [`decide`] does any I/O. These modules gather the evidence:
+//! [`Identity`] holds what a member has learned. Neither it nor [`decide`] does any I/O. These modules gather
+//! the evidence:
 //!
 //! | module | looks for |
 //! |---|---|
@@ -24,14 +30,18 @@
 //! # Limits
 //!
 //! - A clone that starts while the original is down counts as the member. The original is then an old copy.
-//! - An image from when the cluster had one voter serves until a later member connects. To give peers time for that, a single voter waits
-//!   250 ms after a restart, unless it has the default peer URL. If it has started from an image of etcd or an emptied directory, only a
-//!   quorum of later members stops it, and at least two.
-//! - Members compare the last 29 terms of their logs. Only the corruption checks find an older difference, or one under a leader of etcd.
-//! - An etcd directory of an earlier cluster is recognized only by a conflict between the logs, which a much longer log can hide.
-//! - If a restored etcd member catches up while a member of Cairn is down, that member cannot confirm the restore alone. It refuses etcd
-//!   until it has caught up from a third member.
-//! - Two clusters that cannot reach each other both serve. With `--initial-cluster`, only members that have always been alone find each other.
+//! - An image from when the cluster had one voter serves until a later member connects. To give peers time
+//!   for that, a single voter waits 250 ms after a restart, unless it has the default peer URL. If it has
+//!   started from an image of etcd or an emptied directory, only a quorum of later members stops it, and at
+//!   least two.
+//! - Members compare the last 29 terms of their logs. Only the corruption checks find an older difference, or
+//!   one under a leader of etcd.
+//! - An etcd directory of an earlier cluster is recognized only by a conflict between the logs, which a much
+//!   longer log can hide.
+//! - If a restored etcd member catches up while a member of Cairn is down, that member cannot confirm the
+//!   restore alone. It refuses etcd until it has caught up from a third member.
+//! - Two clusters that cannot reach each other both serve. With `--initial-cluster`, only members that have
+//!   always been alone find each other.
 
 mod controller;
 mod decision;
@@ -60,10 +70,12 @@ pub(crate) use self::machines::describe;
 pub use self::split_brain::{Machine, ProcessStatus};
 pub use self::standbys::note_standby;
 
-/// How long a request of a peer counts as evidence. A running peer repeats a refused request ten times a second.
+/// How long a request of a peer counts as evidence. A running peer repeats a refused request ten times a
+/// second.
 pub const RECENT: Duration = Duration::from_secs(5);
 
-/// The origin of a member that has created its cluster together with others. Restored origins are hexadecimal digests.
+/// The origin of a member that has created its cluster together with others. Restored origins are hexadecimal
+/// digests.
 pub(crate) const EMPTY: &str = "empty";
 
 /// The most directory IDs of unknown peers that are kept: any request can add one.
@@ -109,7 +121,8 @@ pub struct Identity {
     origin: Origin,
     began_empty: bool,
     directories: DirectoryIds,
-    /// The members that admitted peers list, and whether each has started. A member may have started while this member was down.
+    /// The members that admitted peers list, and whether each has started. A member may have started while
+    /// this member was down.
     listed: BTreeMap<u64, bool>,
     /// The directory IDs that peers have presented, and that are not remembered yet.
     presented: BTreeMap<u64, u64>,
@@ -160,7 +173,8 @@ impl Identity {
         let is_member = view.cluster.members.contains_key(&from);
         match decide(self, view, Evidence::Request(greeting)) {
             IdentityDecision::Refuse(refusal) => {
-                // A request that may be meant for an earlier member at this address is no evidence about this member.
+                // A request that may be meant for an earlier member at this address is no evidence about this
+                // member.
                 let is_about_us = to == Some(view.id) || planted::is("addressee-ignored");
                 if is_member
                     && is_about_us
@@ -198,7 +212,8 @@ impl Identity {
         is_admitted
     }
 
-    /// Confirms an admitted peer that has presented the restored origin. The peer then stays admitted without an origin, as after a rollback to etcd.
+    /// Confirms an admitted peer that has presented the restored origin. The peer then stays admitted without
+    /// an origin, as after a rollback to etcd.
     fn confirm(&mut self, id: u64, origin: Option<&str>) {
         if origin.is_some() && self.origin.state.is_some() {
             self.origin.unconfirmed.remove(&id);
@@ -206,12 +221,14 @@ impl Identity {
         }
     }
 
-    /// Checks the response of the peer `from` to a probe. If the peer has this member's history, records its member list and its confirmations, and returns true.
+    /// Checks the response of the peer `from` to a probe. If the peer has this member's history, records its
+    /// member list and its confirmations, and returns true.
     pub fn learn(&mut self, view: View<'_>, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
         if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != IdentityDecision::Admit {
             return false;
         }
-        // Another member may have responded at this address, so only a response with the restored origin can confirm other peers.
+        // Another member may have responded at this address, so only a response with the restored origin can
+        // confirm other peers.
         let Origin { state, unconfirmed, .. } = theirs.origin;
         for other in &theirs.cluster_info.members {
             *self.listed.entry(other.id).or_default() |= state.is_some() && !other.client_urls.is_empty();
@@ -223,7 +240,9 @@ impl Identity {
         true
     }
 
-    /// Remembers the directory IDs of the peers that have started and are connected, while there is a leader. Until then a peer has acknowledged nothing, and its directory may be emptied. `is_connected` returns `None` for a peer that this member does not dial. Returns true if [`Self::directories`] has changed.
+    /// Remembers the directory IDs of the peers that have started and are connected, while there is a leader.
+    /// Until then a peer has acknowledged nothing, and its directory may be emptied. `is_connected` returns
+    /// `None` for a peer that this member does not dial. Returns true if [`Self::directories`] has changed.
     pub fn remember(&mut self, view: View<'_>, is_connected: impl Fn(u64) -> Option<bool>) -> bool {
         let members = &view.cluster.members;
         self.presented.retain(|id, _| members.contains_key(id) || is_connected(*id).is_some());

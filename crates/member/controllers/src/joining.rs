@@ -1,13 +1,15 @@
-//! How machines that are all started with the same `--join` become one cluster, and stay one when disks are lost.
+//! How machines that are all started with the same `--join` become one cluster, and stay one when disks are
+//! lost.
 //!
-//! A machine whose data directory is empty probes the addresses of `--join` until it knows whether it bootstraps the
-//! cluster together with the others or joins one ([`find_cluster`]). To join, it asks the leader for admission
-//! ([`admit`]): the leader removes the member that the machine was before, if there is one, and adds a learner. A learner
-//! that has caught up becomes a voter ([`promote_learners`]). If machines may not join by themselves, a machine can only become a
-//! member that the operator has added for it ([`admit_expected`]).
+//! A machine whose data directory is empty probes the addresses of `--join` until it knows whether it
+//! bootstraps the cluster together with the others or joins one ([`find_cluster`]). To join, it asks the
+//! leader for admission ([`admit`]): the leader removes the member that the machine was before, if there is
+//! one, and adds a learner. A learner that has caught up becomes a voter ([`promote_learners`]). If machines
+//! may not join by themselves, a machine can only become a member that the operator has added for it
+//! ([`admit_expected`]).
 //!
-//! A member with damaged data asks for its repair ([`request_repair`]), and the leader decides through the log
-//! ([`grant_repair`]).
+//! A member with damaged data asks for its repair ([`request_repair`]), and the leader decides through the
+//! log ([`grant_repair`]).
 //!
 //! | file | what |
 //! |---|---|

@@ -1,10 +1,22 @@
 //! Elections, and transfers of leadership.
 //!
-//! A follower that receives nothing from a leader for an election timeout first requests pre-votes, which change no term. Members that have a leader refuse them, so a member that was cut off does not disturb the others. With a majority of pre-votes, the follower raises its term, votes for itself, and requests votes once that is synced. The winner appends an empty entry. When that entry is committed, so is everything before it, reads begin, and lease clocks start.
+//! A follower that receives nothing from a leader for an election timeout first requests pre-votes, which
+//! change no term. Members that have a leader refuse them, so a member that was cut off does not disturb the
+//! others. With a majority of pre-votes, the follower raises its term, votes for itself, and requests votes
+//! once that is synced. The winner appends an empty entry. When that entry is committed, so is everything
+//! before it, reads begin, and lease clocks start.
 //!
-//! A leader that receives no responses from a majority within an election timeout steps down (CheckQuorum). A leader that is shut down, is removed, or whose disk does not respond for an election timeout transfers its leadership first ([`hand_over`]): it brings its successor up to date and makes it campaign at once. So does a leader that cannot apply entries, or to which no other member can connect (`fitness`). So does a leader that reaches fewer voters than another member, or its quorum much more slowly, or that lacks the key of the backups (`placement`). One ranking chooses the successor in all these cases.
+//! A leader that receives no responses from a majority within an election timeout steps down (CheckQuorum). A
+//! leader that is shut down, is removed, or whose disk does not respond for an election timeout transfers its
+//! leadership first ([`hand_over`]): it brings its successor up to date and makes it campaign at once. So
+//! does a leader that cannot apply entries, or to which no other member can connect (`fitness`). So does a
+//! leader that reaches fewer voters than another member, or its quorum much more slowly, or that lacks the
+//! key of the backups (`placement`). One ranking chooses the successor in all these cases.
 //!
-//! When a leader's process dies, its kernel closes the connections. The peer thread sees that within milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout, `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. This hint decides when a member campaigns, never which one wins.
+//! When a leader's process dies, its kernel closes the connections. The peer thread sees that within
+//! milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout,
+//! `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. This hint decides when
+//! a member campaigns, never which one wins.
 
 mod fitness;
 pub mod lost_entries;
@@ -31,12 +43,14 @@ pub use self::ticks::Ticker;
 pub(crate) use self::transfer::connected_voters;
 pub use self::transfer::{explain_timeout, hand_over, start_transfer};
 
-/// What a member knows about leaders, and about its own fitness to lead. No other lock is taken under its locks.
+/// What a member knows about leaders, and about its own fitness to lead. No other lock is taken under its
+/// locks.
 #[derive(Default)]
 pub struct LeaderState {
     /// The leader's ID, or 0.
     leader: watch::Sender<u64>,
-    /// The last time that this member lost a leader. Before its first leader, that is the start of the process.
+    /// The last time that this member lost a leader. Before its first leader, that is the start of the
+    /// process.
     lost: Mutex<Duration>,
     /// The last time that this member became leader.
     elected: Mutex<Option<Duration>>,
@@ -93,8 +107,8 @@ impl LeaderState {
         let _ = self.leader.subscribe().wait_for(|leader| *leader == 0).await;
     }
 
-    /// True while this member has long been unable to write or apply entries. It may know a leader, but its watches get no
-    /// events, and its clients are better served by another member.
+    /// True while this member has long been unable to write or apply entries. It may know a leader, but its
+    /// watches get no events, and its clients are better served by another member.
     pub fn is_stalled(&self) -> bool {
         *self.stalled.borrow()
     }

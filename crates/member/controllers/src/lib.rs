@@ -1,7 +1,7 @@
 //! The controllers of a member, which do all its work besides serving clients and running Raft.
 //!
-//! Each controller is code over a small trait that provides its time and I/O. `server` implements the traits with threads, sockets
-//! and files, and `sim` with simulated ones, so the simulator runs the code that ships.
+//! Each controller is code over a small trait that provides its time and I/O. `server` implements the traits
+//! with threads, sockets and files, and `sim` with simulated ones, so the simulator runs the code that ships.
 //!
 //! | Module | Controller | Needs |
 //! |---|---|---|

@@ -25,10 +25,12 @@ pub enum ControllerFailure {
     /// The member cannot recover entries that it has lost.
     #[error("{0}")]
     Recovery(RecoveryFailure),
-    /// The cluster has shown that this member's data is outdated or belongs to another cluster. The text explains how.
+    /// The cluster has shown that this member's data is outdated or belongs to another cluster. The text
+    /// explains how.
     #[error("{0}")]
     Untrusted(String),
-    /// Another cluster runs on the same machines, or has replaced this cluster. That is no damage, so no repair follows.
+    /// Another cluster runs on the same machines, or has replaced this cluster. That is no damage, so no
+    /// repair follows.
     #[error("{0}")]
     OtherCluster(String),
     /// The cluster has removed the member for this damage. The next process continues the repair.
@@ -104,7 +106,8 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
     }
 }
 
-/// Waits until there is a leader, and the member has applied all writes that it acknowledged before its restart.
+/// Waits until there is a leader, and the member has applied all writes that it acknowledged before its
+/// restart.
 async fn wait_until_current(host: &impl MembershipHost) {
     host.leadership().wait_for_leader().await;
     waits::retry(host, Work::Start, QUORUM_BACKOFF, || host.linearize()).await;
@@ -133,7 +136,8 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
         versions::update(host).await;
     }
     if cluster.tenancy.keep_history() < host.settings().keep_history {
-        // The retention is set before clients are served. Otherwise a client's first compaction could delete history that is to be kept.
+        // The retention is set before clients are served. Otherwise a client's first compaction could delete
+        // history that is to be kept.
         let _ = host.attempt("expiry of kept history", pin!(kept_history::follow_flags(host))).await;
     }
     tracing::info!(
@@ -144,7 +148,9 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     host.phases().published.set();
 }
 
-/// The client URL to publish in place of a newly detected one: the URL with the member's address from `--join`. A machine that starts before its VPN or its second interface is up detects the address of its default route, which clients may not reach.
+/// The client URL to publish in place of a newly detected one: the URL with the member's address from
+/// `--join`. A machine that starts before its VPN or its second interface is up detects the address of its
+/// default route, which clients may not reach.
 fn listed_client_url(settings: &crate::ControllerSettings, own: &apply::Member) -> Option<String> {
     if !settings.is_client_host_detected || own.client_urls == settings.client_urls {
         return None;
@@ -163,7 +169,8 @@ fn listed_client_url(settings: &crate::ControllerSettings, own: &apply::Member) 
     Some(url.replace(&address(url)?.to_string(), &listed.to_string()))
 }
 
-/// Updates the peer URLs of a cluster's only member, so that joining machines can reach it. The member list may still have the URL of its first start or restore.
+/// Updates the peer URLs of a cluster's only member, so that joining machines can reach it. The member list
+/// may still have the URL of its first start or restore.
 async fn publish_peer_urls(host: &impl MembershipHost) {
     let settings = host.settings();
     let urls = &settings.peer_urls;

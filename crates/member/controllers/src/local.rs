@@ -32,7 +32,8 @@ pub trait LocalMember: Clock {
     /// The wall clock, in seconds since 1970.
     fn unix_time(&self) -> i64;
 
-    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, the command enters the log only in that term, and otherwise times out.
+    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, the command
+    /// enters the log only in that term, and otherwise times out.
     fn commit(
         &self,
         command: impl Command,
@@ -45,7 +46,8 @@ pub trait LocalMember: Clock {
     /// Updates the metrics.
     fn measure(&self, measurement: Measurement<'_>);
 
-    /// Runs work without which the member can serve. A server catches its panic, and returns the delay before the next attempt.
+    /// Runs work without which the member can serve. A server catches its panic, and returns the delay before
+    /// the next attempt.
     fn attempt(
         &self,
         _controller: &'static str,
@@ -116,7 +118,8 @@ pub async fn optional<F: Future<Output = ()>>(
     }
 }
 
-/// Commits a command that does no harm if it is applied more than once. It gives up only when the member stops.
+/// Commits a command that does no harm if it is applied more than once. It gives up only when the member
+/// stops.
 pub(crate) async fn commit_until_applied(
     member: &impl LocalMember,
     work: Work,
@@ -131,7 +134,8 @@ pub(crate) async fn commit_until_applied(
     waits::retry(member, work, QUORUM_BACKOFF, attempt).await;
 }
 
-/// Sleeps until the clock shows a multiple of `interval`, so that periodic tasks wake an idle member together.
+/// Sleeps until the clock shows a multiple of `interval`, so that periodic tasks wake an idle member
+/// together.
 pub async fn sleep_until_aligned_tick(clock: &impl Clock, interval: Duration) {
     let interval = interval.as_nanos().max(1);
     let remaining = interval - clock.now().as_nanos() % interval;

@@ -1,11 +1,16 @@
 //! Client requests to change the members or the leader.
 //!
-//! Whether a member exists or a URL is in use is decided when entries are applied, on all members alike. In this module, one member checks a request before it proposes it: whether the cluster would still have a running quorum, and whether a learner has caught up. The rules are etcd's, and `--strict-reconfig-check=false` disables those about the quorum. A change that has waited for another change is checked again afterwards ([`keeps_quorum`]).
+//! Whether a member exists or a URL is in use is decided when entries are applied, on all members alike. In
+//! this module, one member checks a request before it proposes it: whether the cluster would still have a
+//! running quorum, and whether a learner has caught up. The rules are etcd's, and
+//! `--strict-reconfig-check=false` disables those about the quorum. A change that has waited for another
+//! change is checked again afterwards ([`keeps_quorum`]).
 //!
-//! The member list is replicated state, in the same record as raft's configuration, changed by the same entries one at a time.
-//! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
-//! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one. Beside etcd, which
-//! does check it there, etcd's members decide ([`apply::UndecidedConfChanges`]).
+//! The member list is replicated state, in the same record as raft's configuration, changed by the same
+//! entries one at a time. The two are compared after every change and at every start. `--max-learners` is
+//! checked by the member that is asked and by the leader, not where the entry is applied, or members with
+//! other flags would diverge. A repair may exceed it by one. Beside etcd, which does check it there, etcd's
+//! members decide ([`apply::UndecidedConfChanges`]).
 
 pub mod downgrade;
 pub mod ids;
@@ -38,7 +43,8 @@ const LEADER_POLL: Duration = Duration::from_millis(10);
 
 /// What changes of the members and of the leader need.
 pub trait MembershipHost: LocalMember + Transport {
-    /// Proposes a change, and waits until it is applied here. With `only_in`, it enters the log only in that term.
+    /// Proposes a change, and waits until it is applied here. With `only_in`, it enters the log only in that
+    /// term.
     fn propose_change(
         &self,
         change: Change,
@@ -112,7 +118,8 @@ pub enum ChangeError {
          unknown member), because the new member would copy data that may be damaged; remove the damaged member first"
     )]
     Disputed,
-    /// A member runs a release of etcd that lists a learner as a voter after its update, and then refuses to promote it.
+    /// A member runs a release of etcd that lists a learner as a voter after its update, and then refuses to
+    /// promote it.
     #[error(
         "a learner cannot be updated while a member runs etcd before 3.5.31 or 3.6.12, which would list it as a voter; remove \
          the learner, and add it with the new URL"
@@ -143,7 +150,8 @@ pub(crate) async fn add_in(
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), ChangeError> {
     let peer_urls = checked_urls(peer_urls).ok_or(ChangeError::BadUrls)?;
-    // etcd hashes the time in place of the cluster's token, so a URL that is removed and added again gets another ID.
+    // etcd hashes the time in place of the cluster's token, so a URL that is removed and added again gets
+    // another ID.
     let id = ids::member_id(&peer_urls, &host.unix_time().to_string());
     let added = Member { id, peer_urls, is_learner, ..Member::default() };
     check_addition(host, is_learner).inspect_err(|error| {
@@ -214,7 +222,8 @@ fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError>
     Ok(())
 }
 
-/// Repeats the checks of [`add`] and [`remove`] for a change that is about to enter the log. Promotions and repairs have their own.
+/// Repeats the checks of [`add`] and [`remove`] for a change that is about to enter the log. Promotions and
+/// repairs have their own.
 pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
     let Change { kind, node: NodeId(id) } = change.change;
     let is_member = host.cluster().members.contains_key(&id);
@@ -227,7 +236,8 @@ pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
 
 /// Changes a member's peer URLs.
 pub async fn update(host: &impl MembershipHost, id: u64, peer_urls: &[String]) -> Changed {
-    // etcd accepts invalid URLs here, and then every member panics when it applies the change. Cairn refuses them. As in etcd, an unknown member is reported first.
+    // etcd accepts invalid URLs here, and then every member panics when it applies the change. Cairn refuses
+    // them. As in etcd, an unknown member is reported first.
     let peer_urls =
         checked_urls(peer_urls).ok_or_else(|| match host.cluster().members.contains_key(&id) {
             true => ChangeError::BadUrls,
@@ -244,8 +254,8 @@ pub async fn update(host: &impl MembershipHost, id: u64, peer_urls: &[String]) -
     change(host, ChangeKind::UpdateNode, id, &apply::to_json(&updated), None).await
 }
 
-/// Promotes a learner to a voter. Only the leader knows how much of the log a learner has, so other members forward the
-/// request with the caller's token, and retry through elections until the request timeout.
+/// Promotes a learner to a voter. Only the leader knows how much of the log a learner has, so other members
+/// forward the request with the caller's token, and retry through elections until the request timeout.
 pub async fn promote(host: &impl MembershipHost, id: u64, token: Option<&str>) -> Changed {
     let deadline = host.now() + host.settings().request_timeout();
     loop {
@@ -283,8 +293,8 @@ pub async fn promote(host: &impl MembershipHost, id: u64, token: Option<&str>) -
     }
 }
 
-/// The URLs to try for a request to the leader: that of its open stream if there is one, since the member list may have stale or
-/// unreachable ones.
+/// The URLs to try for a request to the leader: that of its open stream if there is one, since the member
+/// list may have stale or unreachable ones.
 pub fn urls_of(host: &impl MembershipHost, leader: &Member) -> Vec<String> {
     host.connected_url(leader.id).map_or_else(|| leader.peer_urls.clone(), |url| vec![url])
 }
@@ -391,7 +401,8 @@ async fn sleep_unless_stopping(member: &impl LocalMember, time: Duration) -> Res
         .map_or(Ok(()), |()| Err(Error::Stopped))
 }
 
-/// Removes a damaged member and reserves a place for its successor, as the leader of `term`. [`crate::joining`] has checked the quorum.
+/// Removes a damaged member and reserves a place for its successor, as the leader of `term`.
+/// [`crate::joining`] has checked the quorum.
 pub(crate) async fn remove_for_repair(
     host: &impl MembershipHost,
     term: Term,
@@ -429,8 +440,9 @@ async fn change_with(
     only_in: Option<Term>,
 ) -> Changed {
     let Change { kind, node: NodeId(id) } = change;
-    // A change that would be rejected need not be proposed, and this member knows the present number of learners.
-    // The leader counts them again when no other change is pending. A flag must not decide how an entry is applied.
+    // A change that would be rejected need not be proposed, and this member knows the present number of
+    // learners. The leader counts them again when no other change is pending. A flag must not decide how an
+    // entry is applied.
     let proposed = ConfChange { id: 0, change, context: context.into() };
     let check = || host.cluster().check(&proposed, max_learners);
     if check().is_err() {
@@ -454,7 +466,8 @@ fn count_healthy(host: &impl MembershipHost, members: &[u64]) -> usize {
     members.iter().filter(|id| uptime(host, **id).is_some_and(|time| time > HEALTHY)).count()
 }
 
-/// For how long a member has been connected, or None if it is not. The local member counts as connected forever.
+/// For how long a member has been connected, or None if it is not. The local member counts as connected
+/// forever.
 pub(crate) fn uptime(host: &impl MembershipHost, id: u64) -> Option<Duration> {
     if id == host.id() { Some(Duration::MAX) } else { host.connected_for(id) }
 }
@@ -483,13 +496,15 @@ fn ready_to_remove_voter(cluster: &Cluster, id: u64) -> bool {
     started >= majority(all)
 }
 
-/// Whether the started voters would be a quorum after a promotion. The learner has started, and counts among them.
+/// Whether the started voters would be a quorum after a promotion. The learner has started, and counts among
+/// them.
 fn ready_to_promote(cluster: &Cluster) -> bool {
     let (all, started) = started(cluster, None);
     started + 1 >= majority(all + 1)
 }
 
-/// Peer URLs in the form and order in which etcd hashes and shows them; none if one is invalid, or there are none.
+/// Peer URLs in the form and order in which etcd hashes and shows them; none if one is invalid, or there are
+/// none.
 pub(crate) fn checked_urls(urls: &[String]) -> Option<Vec<String>> {
     let mut checked = urls.iter().map(|url| checked_url(url)).collect::<Option<Vec<String>>>()?;
     checked.sort();

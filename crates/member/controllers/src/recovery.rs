@@ -1,4 +1,6 @@
-//! The steps of a forced start, and of a replica's promotion, before they begin a new history. [`apply::recovery`] decides which steps run. A *survivor* is a backup, member or replica that may have entries that this log lacks.
+//! The steps of a forced start, and of a replica's promotion, before they begin a new history.
+//! [`apply::recovery`] decides which steps run. A *survivor* is a backup, member or replica that may have
+//! entries that this log lacks.
 //!
 //! ```text
 //!  compare with the survivors ──▶ take their entries ──▶ become the only member ──▶ raise the revision
@@ -42,14 +44,16 @@ fn flush(backend: &Backend) -> Result<(), StartupError> {
     backend.flush_all().map(drop).map_err(|error| StartupError::Machine(error.into()))
 }
 
-/// Applies the entries that are known to be committed. The others stay in `stored.log`, since a survivor may yet replace them.
+/// Applies the entries that are known to be committed. The others stay in `stored.log`, since a survivor may
+/// yet replace them.
 fn apply_committed(backend: &Backend, stored: &mut StoredMember) -> Result<(), StartupError> {
     let log = &mut stored.log;
     let committed = log.entries.partition_point(|entry| entry.index <= log.hard_state.commit);
     apply_all(backend, &mut stored.machine, &log.entries[..committed])
 }
 
-/// Durably appends entries to the log of a stopped member or replica. They replace any entries at the same indexes.
+/// Durably appends entries to the log of a stopped member or replica. They replace any entries at the same
+/// indexes.
 pub fn keep(
     backend: &Backend,
     stored: &mut StoredMember,

@@ -1,6 +1,8 @@
-//! `--auto-repair`: a member whose data is damaged rejoins without it, and gets the data of the other members.
+//! `--auto-repair`: a member whose data is damaged rejoins without it, and gets the data of the other
+//! members.
 //!
-//! The leader decides through the log; the rules are in [`crate::joining`]. This module has the damaged member's side.
+//! The leader decides through the log; the rules are in [`crate::joining`]. This module has the damaged
+//! member's side.
 //!
 //! | step | `repair.json` | after a crash |
 //! |---|---|---|
@@ -11,12 +13,17 @@
 //! | it gets a snapshot, and compares its data with the others' before it serves clients | | the next start compares |
 //! | the leader promotes it if it was a voter | `done` | the log has its role |
 //!
-//! A member never leaves on its own. Until the repair is granted, its data stays in place, and it serves and votes as it would without the flag. If the damage stops it, the process restarts, requests the repair for some seconds, and tries to start again.
+//! A member never leaves on its own. Until the repair is granted, its data stays in place, and it serves and
+//! votes as it would without the flag. If the damage stops it, the process restarts, requests the repair for
+//! some seconds, and tries to start again.
 //!
-//! A repair relies on the other members having the data that this member discards. If they have another history, such as a majority that was emptied, they may lack it. A member with data then exits, and the operator decides ([`keep_only_copy`]). A member that cannot start does not learn of the other history, so the leader refuses its repair.
+//! A repair relies on the other members having the data that this member discards. If they have another
+//! history, such as a majority that was emptied, they may lack it. A member with data then exits, and the
+//! operator decides ([`keep_only_copy`]). A member that cannot start does not learn of the other history, so
+//! the leader refuses its repair.
 //!
-//! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair is under way
-//! (`is_expected`).
+//! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair
+//! is under way (`is_expected`).
 //!
 //! | module | what |
 //! |---|---|
@@ -69,13 +76,15 @@ pub trait RepairFiles {
     /// Changes the record, durably.
     fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()>;
 
-    /// Checks that the data can be set aside, and that a new copy fits beside it. The check comes first, because the removal from the cluster cannot be undone.
+    /// Checks that the data can be set aside, and that a new copy fits beside it. The check comes first,
+    /// because the removal from the cluster cannot be undone.
     fn check_replaceable(&self) -> Result<(), RepairBlocker>;
 
     /// Whether the data directory has a member's WAL.
     fn has_data(&self) -> bool;
 
-    /// Whether some of the data have been set aside for this repair, so that the member must not start with the rest.
+    /// Whether some of the data have been set aside for this repair, so that the member must not start with
+    /// the rest.
     fn has_begun_to_set_aside(&self, repair: &LastRepair) -> bool;
 
     /// Moves the damaged data out of the way. After a crash, the next call does the rest.
@@ -181,8 +190,8 @@ pub fn is_requested(host: &impl RepairHost) -> bool {
     host.settings().auto_repair && host.repairs().record.lock().in_stage(Stage::Leaving).is_some()
 }
 
-/// Prevents the repair of a member that has found its cluster to have another history, unless it has nothing to lose. Call it
-/// before the damage is recorded.
+/// Prevents the repair of a member that has found its cluster to have another history, unless it has nothing
+/// to lose. Call it before the damage is recorded.
 pub fn keep_only_copy(host: &impl RepairHost) {
     let state = host.engine().shared();
     if (state.store.current_revision() > 1 || state.auth.is_enabled())
@@ -222,7 +231,8 @@ pub(crate) fn condition(host: &impl RepairHost) -> Condition {
     Condition { process: host.repairs().process, is_damaged: host.damage().is_some() }
 }
 
-/// Makes this member compare its data with the others', because another member has found a difference. Returns true if this member can be repaired.
+/// Makes this member compare its data with the others', because another member has found a difference.
+/// Returns true if this member can be repaired.
 pub(crate) fn suspect(host: &impl RepairHost) -> bool {
     corruption::suspect(host);
     host.settings().auto_repair && host.repairs().blocked_at.get().is_none_or(|at| host.now() < *at)
@@ -230,8 +240,8 @@ pub(crate) fn suspect(host: &impl RepairHost) -> bool {
 
 // ---- the damaged member, while it runs
 
-/// Reads the record of an earlier process. Returns true if this member has returned without its data, and has not compared its
-/// new data with the others' yet.
+/// Reads the record of an earlier process. Returns true if this member has returned without its data, and has
+/// not compared its new data with the others' yet.
 pub(crate) fn resume(host: &impl RepairHost) -> bool {
     let settings = host.settings();
     let mut record = host.files().read_record();
@@ -250,14 +260,16 @@ pub(crate) fn resume(host: &impl RepairHost) -> bool {
     joins
 }
 
-/// Waits until a member that has rejoined has received the data of the others, so that it can be compared. Clears the alarm `CORRUPT` of its former ID.
+/// Waits until a member that has rejoined has received the data of the others, so that it can be compared.
+/// Clears the alarm `CORRUPT` of its former ID.
 pub(crate) async fn catch_up(host: &impl RepairHost) {
     let last = host.repairs().record.lock().in_stage(Stage::Joining).cloned();
     let Some(LastRepair { former, .. }) = last else { return };
     host.leadership().wait_for_leader().await;
     let attempt = || async {
         host.linearize().await?;
-        // The proposal completes once this member has applied the entry. It times out and is retried if the entry arrives within a snapshot.
+        // The proposal completes once this member has applied the entry. It times out and is retried if the
+        // entry arrives within a snapshot.
         match set_alarm(host, AlarmType::Corrupt, former, AlarmAction::Deactivate).await {
             Ok(()) | Err(ProposalError::Rejected(_)) => Ok(()),
             Err(ProposalError::Failed(error)) => Err(error),
@@ -266,11 +278,13 @@ pub(crate) async fn catch_up(host: &impl RepairHost) {
     waits::retry(host, Work::Start, QUORUM_BACKOFF, attempt).await;
 }
 
-/// Completes an earlier repair, and then waits for damage. Returns the description of the damage once the cluster has removed this member for it. Never returns without `--auto-repair`.
+/// Completes an earlier repair, and then waits for damage. Returns the description of the damage once the
+/// cluster has removed this member for it. Never returns without `--auto-repair`.
 pub(crate) async fn monitor(host: &impl RepairHost) -> String {
     finish(host).await;
     if !host.settings().auto_repair {
-        // The record is kept current anyway, since the operator may set the flag only after damage that keeps the member from starting.
+        // The record is kept current anyway, since the operator may set the flag only after damage that keeps
+        // the member from starting.
         host.phases().published.wait().await;
         loop {
             record_members(host).await;
@@ -309,7 +323,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
     let mut may_hand_over = host.now();
     let mut backoff = Backoff::new(RETRY, REPAIR_TIMEOUT);
     loop {
-        // The transfer backs off, because `--preferred-leaders` may return the leadership to this member again and again.
+        // The transfer backs off, because `--preferred-leaders` may return the leadership to this member
+        // again and again.
         if may_hand_over <= host.now() && leader::hand_over(host).await {
             may_hand_over = host.now() + backoff.next_delay();
         }
@@ -349,7 +364,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
     }
 }
 
-/// Stores the member list in `repair.json`, so that a member with a damaged database can still find its peers.
+/// Stores the member list in `repair.json`, so that a member with a damaged database can still find its
+/// peers.
 pub(crate) async fn record_members(host: &impl RepairHost) {
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()) else { return };

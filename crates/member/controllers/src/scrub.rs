@@ -1,11 +1,13 @@
 //! The scrub reads the store and the WAL slowly and checks their checksums.
 //!
-//! Every read checks what it reads, but data that is not read can stay damaged until the other members' copies are damaged
-//! too. Damage that the scrub finds has caused no wrong response, so it stops neither the member nor the cluster's writes:
-//! it is logged, shown by `cairn status` and a metric, and repaired with `--auto-repair`. Without a repair the leader raises the
-//! alarm `REPAIR_BLOCKED`.
+//! Every read checks what it reads, but data that is not read can stay damaged until the other members'
+//! copies are damaged too. Damage that the scrub finds has caused no wrong response, so it stops neither the
+//! member nor the cluster's writes: it is logged, shown by `cairn status` and a metric, and repaired with
+//! `--auto-repair`. Without a repair the leader raises the alarm `REPAIR_BLOCKED`.
 //!
-//! A file that was deleted, replaced or truncated is damage too: the member continues with the open file, but would not start again. That is cheap to find, so it is checked before each step, and once in each `--scrub-interval` between the passes. A *pass* reads all data once, in many small steps.
+//! A file that was deleted, replaced or truncated is damage too: the member continues with the open file, but
+//! would not start again. That is cheap to find, so it is checked before each step, and once in each
+//! `--scrub-interval` between the passes. A *pass* reads all data once, in many small steps.
 
 use std::time::Duration;
 
@@ -21,7 +23,8 @@ const STORE_STEP: usize = 256 << 10;
 /// The time in which a large store is read once.
 const STORE_TIME: Duration = Duration::from_secs(4 * 3600);
 
-/// The longest delay for which a step reads more to catch up. A step pins a database commit, and a stopping member waits for it.
+/// The longest delay for which a step reads more to catch up. A step pins a database commit, and a stopping
+/// member waits for it.
 const MAX_DELAY: Duration = Duration::from_secs(8);
 
 /// A step reads this many times more bytes of the WAL than of the store, since the WAL is read sequentially.
@@ -30,7 +33,8 @@ const LOG_FACTOR: u64 = 4;
 /// The pause after a step, unless `--scrub-interval` is shorter.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause between two passes is this many times the duration of a pass, unless `--scrub-interval` is longer.
+/// The pause between two passes is this many times the duration of a pass, unless `--scrub-interval` is
+/// longer.
 const REST_FACTOR: u32 = 10;
 
 /// The longest time from the start of a pass to that of the next one.
@@ -87,7 +91,8 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// A scrub with this `--scrub-interval`, which must not be zero. Its first step is due after that interval.
+    /// A scrub with this `--scrub-interval`, which must not be zero. Its first step is due after that
+    /// interval.
     pub fn new(log: LogReader, interval: Duration) -> Scrubber {
         assert!(!interval.is_zero(), "an interval of zero disables the scrub");
         Scrubber {

@@ -18,7 +18,8 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The part of a member's settings that controllers read. Each field has the name and the default of its flag. Fields with `serde(skip)` have no flag of their own form, and the binary sets them.
+/// The part of a member's settings that controllers read. Each field has the name and the default of its
+/// flag. Fields with `serde(skip)` have no flag of their own form, and the binary sets them.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct ControllerSettings {
@@ -33,24 +34,27 @@ pub struct ControllerSettings {
     #[serde(skip)]
     #[default(vec!["http://localhost:2379".to_owned()])]
     pub client_urls: Vec<String>,
-    /// `--initial-cluster`: the peer URLs of each member by its name, including this one. Used only at the first start.
+    /// `--initial-cluster`: the peer URLs of each member by its name, including this one. Used only at the
+    /// first start.
     #[serde(skip)]
     #[default(BTreeMap::from([("default".to_owned(), vec!["http://localhost:2380".to_owned()])]))]
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
-    /// `--force-new-cluster-drop-writes`: do so without the newer writes that backups, members or replicas have.
+    /// `--force-new-cluster-drop-writes`: do so without the newer writes that backups, members or replicas
+    /// have.
     pub force_new_cluster_drop_writes: bool,
     /// `--force-new-cluster` is given, but is left over from an earlier start and has been cleared.
     #[serde(skip)]
     pub is_force_ignored: bool,
-    /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a
-    /// leader, not for a whole election timeout, before it campaigns.
+    /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one
+    /// heartbeat of a leader, not for a whole election timeout, before it campaigns.
     #[default(true)]
     pub initial_election_tick_advance: bool,
     /// `--preferred-leaders`: the names of the members that should lead, best first.
     pub preferred_leaders: Vec<String>,
-    /// The feature gate `LeaderPlacement`: the leadership moves to a member that reaches a quorum much faster.
+    /// The feature gate `LeaderPlacement`: the leadership moves to a member that reaches a quorum much
+    /// faster.
     #[serde(skip)]
     #[default(true)]
     pub leader_placement: bool,
@@ -66,7 +70,8 @@ pub struct ControllerSettings {
     /// The host in `client_urls` was not given, but taken from the machine's routes at the start.
     #[serde(skip)]
     pub is_client_host_detected: bool,
-    /// `--auto-repair`: a member with damaged data sets it aside and rejoins without it, and as leader grants such repairs.
+    /// `--auto-repair`: a member with damaged data sets it aside and rejoins without it, and as leader grants
+    /// such repairs.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
     #[serde(skip)]
@@ -79,7 +84,8 @@ pub struct ControllerSettings {
     /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
     #[default(true)]
     pub strict_reconfig_check: bool,
-    /// How long the only voter waits after a restart before it serves. If its data is an old disk image, members that were added since can connect meanwhile, and so reveal that.
+    /// How long the only voter waits after a restart before it serves. If its data is an old disk image,
+    /// members that were added since can connect meanwhile, and so reveal that.
     #[serde(skip)]
     pub lone_start_delay: Duration,
     /// `--heartbeat-interval`: one tick of the raft clock.
@@ -104,8 +110,8 @@ pub struct ControllerSettings {
     #[serde(rename = "compaction-batch-limit")]
     #[default(1_000)]
     pub compaction_batch: usize,
-    /// `--downgrade-check-time`: the interval at which a leader checks whether a downgrade is complete; zero means
-    /// never.
+    /// `--downgrade-check-time`: the interval at which a leader checks whether a downgrade is complete; zero
+    /// means never.
     #[serde(rename = "downgrade-check-time")]
     #[default(Duration::from_secs(5))]
     pub downgrade_check: Duration,
@@ -114,40 +120,45 @@ pub struct ControllerSettings {
     pub auto_compaction: AutoCompaction,
     /// `--keep-history`: how long versions are kept after a client has compacted them.
     pub keep_history: Duration,
-    /// `--backup-key-file` and `--backup-retention`, as far as other members need to know them. None without `--backup-url`.
+    /// `--backup-key-file` and `--backup-retention`, as far as other members need to know them. None without
+    /// `--backup-url`.
     #[serde(skip)]
     pub backups: Option<apply::backups::Flags>,
     /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
     #[serde(rename = "corrupt-check-time")]
     pub corrupt_check: Duration,
-    /// The feature gate `InitialCorruptCheck`: compare the data with other members' before clients are served.
+    /// The feature gate `InitialCorruptCheck`: compare the data with other members' before clients are
+    /// served.
     #[serde(skip)]
     pub initial_corrupt_check: bool,
-    /// The feature gate `CompactHashCheck`: hash the history at each compaction, and let the leader compare the hashes.
+    /// The feature gate `CompactHashCheck`: hash the history at each compaction, and let the leader compare
+    /// the hashes.
     #[serde(skip)]
     #[default(true)]
     pub compact_hash_check: bool,
     /// `--compact-hash-check-time`: the interval at which the leader compares the hashes of compactions.
     #[default(Duration::from_secs(60))]
     pub compact_hash_check_time: Duration,
-    /// The interval at which the leader compares what members have applied. There is no flag for it; tests compare more
-    /// often.
+    /// The interval at which the leader compares what members have applied. There is no flag for it; tests
+    /// compare more often.
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub sum_interval: Duration,
-    /// `--max-learners`: checked before a change is proposed, and by the leader, with its own flag, before the change
-    /// enters the log. A flag must not decide how an entry is applied.
+    /// `--max-learners`: checked before a change is proposed, and by the leader, with its own flag, before
+    /// the change enters the log. A flag must not decide how an entry is applied.
     #[default(1)]
     pub max_learners: usize,
 }
 
 impl ControllerSettings {
-    /// Whether `--force-new-cluster` is given. It prevents a repair even if it is ignored, since the repair restarts the process.
+    /// Whether `--force-new-cluster` is given. It prevents a repair even if it is ignored, since the repair
+    /// restarts the process.
     pub fn has_force_flag(&self) -> bool {
         self.force_new_cluster || self.is_force_ignored
     }
 
-    /// The number of learners that the cluster may have temporarily: `--max-learners`, and one more for a voter under repair.
+    /// The number of learners that the cluster may have temporarily: `--max-learners`, and one more for a
+    /// voter under repair.
     pub fn learner_limit(&self) -> usize {
         self.max_learners.saturating_add(usize::from(self.auto_repair))
     }
@@ -158,7 +169,8 @@ impl ControllerSettings {
         u64::try_from(ticks).unwrap_or(u64::MAX).max(2)
     }
 
-    /// How long a peer may be silent on a request that needs no work: the election timeout, and at least a second.
+    /// How long a peer may be silent on a request that needs no work: the election timeout, and at least a
+    /// second.
     pub fn peer_timeout(&self) -> Duration {
         self.election_timeout.max(Duration::from_secs(1))
     }
@@ -168,8 +180,8 @@ impl ControllerSettings {
     }
 }
 
-/// The time after which the outcome of a request is reported as unknown: as in etcd, five seconds for a busy disk and two
-/// elections.
+/// The time after which the outcome of a request is reported as unknown: as in etcd, five seconds for a busy
+/// disk and two elections.
 pub fn request_timeout(election_timeout: Duration) -> Duration {
     Duration::from_secs(5) + 2 * election_timeout
 }

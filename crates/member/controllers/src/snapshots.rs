@@ -1,6 +1,9 @@
 //! Snapshots for members that the log cannot bring up to date.
 //!
-//! Raft keeps the end of the log in memory, bounded by count and bytes. Older entries are read back from the WAL for a follower that is behind, and a follower that needs still older ones gets a snapshot. The snapshot is read from a view of the store while it is sent: a file would be as large as the state, and compete with the WAL for the disk.
+//! Raft keeps the end of the log in memory, bounded by count and bytes. Older entries are read back from the
+//! WAL for a follower that is behind, and a follower that needs still older ones gets a snapshot. The
+//! snapshot is read from a view of the store while it is sent: a file would be as large as the state, and
+//! compete with the WAL for the disk.
 //!
 //! The receiver proceeds in this order:
 //!
@@ -9,9 +12,12 @@
 //! 3. It writes a WAL record that the log continues after the snapshot.
 //! 4. It renames the new file into place. Only this step runs on the apply thread, and takes milliseconds.
 //!
-//! A crash at any point leaves the old state with its log, or the new state, and an interrupted install is finished at the next start. Readers continue in the old state until the rename, and watchers continue from their own next revision.
+//! A crash at any point leaves the old state with its log, or the new state, and an interrupted install is
+//! finished at the next start. Readers continue in the old state until the rename, and watchers continue from
+//! their own next revision.
 //!
-//! Between members that know [`Format::Pairs`], the first step is left out: the redb file is written as the data arrive.
+//! Between members that know [`Format::Pairs`], the first step is left out: the redb file is written as the
+//! data arrive.
 //!
 //! The host provides the threads, the files and the transfer.
 
@@ -35,7 +41,8 @@ use crate::compaction::CompactionProgress;
 #[derive(Default)]
 pub struct Snapshots {
     outgoing: Mutex<Outgoing<OutgoingState>>,
-    /// The prepared states of the received snapshots that were passed to Raft, which may ignore them. The value is `None` once its installation has begun.
+    /// The prepared states of the received snapshots that were passed to Raft, which may ignore them. The
+    /// value is `None` once its installation has begun.
     accepted: Mutex<BTreeMap<Index, Option<Prepared<'static>>>>,
 }
 
@@ -65,8 +72,8 @@ pub enum SnapshotError {
 }
 
 impl Snapshots {
-    /// Handles Raft's request for a snapshot. If it returns true, the caller must call [`Snapshots::take`] on another thread,
-    /// or else [`Snapshots::fail`].
+    /// Handles Raft's request for a snapshot. If it returns true, the caller must call [`Snapshots::take`] on
+    /// another thread, or else [`Snapshots::fail`].
     pub fn request(&self, host: &impl Host, to: NodeId) -> bool {
         let outcome = self.outgoing.lock().request(to, host.now());
         if outcome == RequestOutcome::TooMany {
@@ -81,7 +88,8 @@ impl Snapshots {
         outcome == RequestOutcome::Begin
     }
 
-    /// Takes a snapshot of the present state and gives it to Raft. It blocks. `pause` sleeps briefly, and returns false if the member stops.
+    /// Takes a snapshot of the present state and gives it to Raft. It blocks. `pause` sleeps briefly, and
+    /// returns false if the member stops.
     pub fn take(&self, host: &impl Host, to: NodeId, format: Format, pause: impl Fn() -> bool) {
         let receiver = format!("{:x}", to.0);
         match take_state(host, format, pause) {
@@ -114,7 +122,8 @@ impl Snapshots {
         state
     }
 
-    /// Reports the result of a transfer to Raft. If Raft has requested another snapshot meanwhile, it then repeats that request.
+    /// Reports the result of a transfer to Raft. If Raft has requested another snapshot meanwhile, it then
+    /// repeats that request.
     pub fn sent(&self, host: &impl Host, to: NodeId, arrived: bool) {
         self.outgoing.lock().ended(to, arrived, host.now());
         report(host, to, arrived);
@@ -125,8 +134,8 @@ impl Snapshots {
         engine::drive(host);
     }
 
-    /// Gives a received snapshot to Raft. It blocks. `prepare` makes a complete state of the received file, and `discard`
-    /// removes that file if it is not needed.
+    /// Gives a received snapshot to Raft. It blocks. `prepare` makes a complete state of the received file,
+    /// and `discard` removes that file if it is not needed.
     pub fn receive(
         &self,
         host: &impl Host,
@@ -139,7 +148,8 @@ impl Snapshots {
         // Two leaders may send the same snapshot, and its file may be in use.
         let is_known = self.accepted.lock().contains_key(&index);
         if index.0 <= host.engine().status().applied() {
-            // The member has already applied this index, so Raft responds to the snapshot without installing it.
+            // The member has already applied this index, so Raft responds to the snapshot without installing
+            // it.
             discard();
         } else if !is_known {
             let prepared = prepare(snapshot).inspect_err(|error| {
@@ -160,7 +170,8 @@ impl Snapshots {
         self.accepted.lock().insert(index, Some(prepared));
     }
 
-    /// Replaces the state of `machine` with the received snapshot at `index`. The member must stop if it fails.
+    /// Replaces the state of `machine` with the received snapshot at `index`. The member must stop if it
+    /// fails.
     pub fn install(
         &self,
         machine: &mut Machine,
@@ -177,8 +188,8 @@ impl Snapshots {
         Ok(installed)
     }
 
-    /// Drops snapshots that Raft has not sent, and received ones that were installed or that the log has overtaken. Returns
-    /// the indexes of the latter, whose files the caller removes.
+    /// Drops snapshots that Raft has not sent, and received ones that were installed or that the log has
+    /// overtaken. Returns the indexes of the latter, whose files the caller removes.
     pub fn remove_stale(&self, host: &impl Host) -> Vec<Index> {
         self.outgoing.lock().remove_stale(host.now());
         self.remove_applied(Index(host.engine().status().applied()))
@@ -220,7 +231,10 @@ fn take_state(
     Ok((snapshot, OutgoingState { view, layout }))
 }
 
-/// Proposes an entry without effect after a snapshot was sent. etcd 3.6 and 3.7 advance their count of applied entries only when they apply an entry. After a snapshot that covers more than 5000 entries, such a member believes that it is that far behind. It refuses all writes with `too many requests`, including the publication of its own URLs, until an entry arrives.
+/// Proposes an entry without effect after a snapshot was sent. etcd 3.6 and 3.7 advance their count of
+/// applied entries only when they apply an entry. After a snapshot that covers more than 5000 entries, such a
+/// member believes that it is that far behind. It refuses all writes with `too many requests`, including the
+/// publication of its own URLs, until an entry arrives.
 ///
 /// The entry is not empty, because an empty entry marks the start of a leader's term, and renews all leases.
 fn append_no_op(host: &impl Host) {
@@ -228,7 +242,8 @@ fn append_no_op(host: &impl Host) {
     if engine.status().is_leader() {
         let nothing = LeaseCheckpointRequest { checkpoints: Vec::new() };
         let proposal = internal_proposal(&nothing, Some(engine.primary_term()), Caller::default());
-        // The proposal is refused only if the member stops, or if so many proposals wait that other entries follow anyway.
+        // The proposal is refused only if the member stops, or if so many proposals wait that other entries
+        // follow anyway.
         let _: Result<(), Error> = engine.inbox().submit(&mut vec![proposal], None);
     }
 }

@@ -1,8 +1,11 @@
 //! The decision table for all the ways in which a process can start.
 //!
-//! The caller reads the data directory, performs the [`next_step`], and repeats that until a step runs the process or refuses it. Every step can be interrupted, and the next start repeats it. Once a member responds to its peers, [`crate::identity`] decides whether it may serve.
+//! The caller reads the data directory, performs the [`next_step`], and repeats that until a step runs the
+//! process or refuses it. Every step can be interrupted, and the next start repeats it. Once a member
+//! responds to its peers, [`crate::identity`] decides whether it may serve.
 //!
-//! An empty cluster begins only with [`Step::Bootstrap`]. The directory counts as empty only if none of the paths that the settings can mean has a member (`settings/config/directories.rs`).
+//! An empty cluster begins only with [`Step::Bootstrap`]. The directory counts as empty only if none of the
+//! paths that the settings can mean has a member (`settings/config/directories.rs`).
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +38,8 @@ pub struct Directory {
     pub was_forced: bool,
     /// A forced start has yet to raise the revision.
     pub must_raise: bool,
-    /// The `--replica-of` from before the directory became a member. That flag is ignored while it names no other source.
+    /// The `--replica-of` from before the directory became a member. That flag is ignored while it names no
+    /// other source.
     pub former_sources: Vec<String>,
 }
 
@@ -69,7 +73,8 @@ pub enum StepResult {
     NoCluster,
     /// There is no cluster, and no backups are known that an empty cluster would ignore.
     NoBackups,
-    /// There is no cluster, but it has backups with data. The text describes them, and the operator's options.
+    /// There is no cluster, but it has backups with data. The text describes them, and the operator's
+    /// options.
     OwnBackups(String),
     /// The member would create an empty cluster, but cannot read the backups. The text is the reason.
     UnreadableBackups(String),
@@ -77,7 +82,8 @@ pub enum StepResult {
     Admitted,
     /// The cluster has moved from these machines to the members at these peer URLs.
     Moved(Vec<String>),
-    /// The repair cannot be granted: a quorum may need the damaged data, or the machine has no data and its cluster has been replaced.
+    /// The repair cannot be granted: a quorum may need the damaged data, or the machine has no data and its
+    /// cluster has been replaced.
     RepairBlocked,
     /// [`Step::Force`] is done.
     Forced,
@@ -92,15 +98,18 @@ pub enum Step {
     Search,
     /// Search for the cluster, once a member has confirmed that it continues the history of this replica.
     SearchWithData,
-    /// Search for the cluster, if a running cluster confirms the removal of the [predecessor](Directory::predecessor).
+    /// Search for the cluster, if a running cluster confirms the removal of the
+    /// [predecessor](Directory::predecessor).
     SearchAsSuccessor,
     /// Set the data of the removed predecessor aside.
     SetAside,
-    /// Restore the newest backup as a cluster of one. If that fails, the start begins again: a cluster may have returned.
+    /// Restore the newest backup as a cluster of one. If that fails, the start begins again: a cluster may
+    /// have returned.
     Restore,
     /// Pause, and begin again: the flags say that the cluster exists, but no machine has it.
     AwaitCluster,
-    /// Check for backups of the cluster that this machine would bootstrap, and for initial members that run it already.
+    /// Check for backups of the cluster that this machine would bootstrap, and for initial members that run
+    /// it already.
     ReadBackups,
     /// Pause, and check again: an operator must restore the backups that were found, or retire them.
     AwaitRestore,
@@ -143,7 +152,8 @@ impl Step {
     pub fn needs(self, flags: Flags<'_>) -> Option<Action> {
         match self {
             Step::Bootstrap | Step::Join | Step::Resume | Step::Follow => Some(Action::Start),
-            // With the flag, the process may only be inspecting a copy. Otherwise the step itself checks `Action::Force`.
+            // With the flag, the process may only be inspecting a copy. Otherwise the step itself checks
+            // `Action::Force`.
             Step::Force if flags.force_new_cluster => Some(Action::Inspect),
             Step::Force => Some(Action::Start),
             Step::Promote => Some(Action::Promote),
@@ -174,7 +184,8 @@ impl Step {
 /// Why a process cannot run with its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The directory is a member's, but the flags are a replica's, and the sources may lack writes of this member.
+    /// The directory is a member's, but the flags are a replica's, and the sources may lack writes of this
+    /// member.
     MembersDirectory,
     /// The directory is a replica's, but the flags are a member's.
     ReplicasDirectory,

@@ -1,6 +1,10 @@
-//! How a member gets from its WAL and its database to a running Raft node: [`recover`], and then [`restore_node`].
+//! How a member gets from its WAL and its database to a running Raft node: [`recover`], and then
+//! [`restore_node`].
 //!
-//! A new member writes the log that etcd would: an entry for each initial member of the cluster, committed in term 1, or none if it joins an existing cluster. From then on a first start and a restart are the same: read the WAL after the database's consistent index, finish an interrupted install of a snapshot, and let Raft apply what is committed.
+//! A new member writes the log that etcd would: an entry for each initial member of the cluster, committed in
+//! term 1, or none if it joins an existing cluster. From then on a first start and a restart are the same:
+//! read the WAL after the database's consistent index, finish an interrupted install of a snapshot, and let
+//! Raft apply what is committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
@@ -20,11 +24,12 @@ use crate::ControllerSettings;
 use crate::leadership::lost_entries;
 use crate::membership::versions;
 
-/// Above this size of Raft's log in memory, applied entries are dropped. A follower that needs them gets them from the WAL.
+/// Above this size of Raft's log in memory, applied entries are dropped. A follower that needs them gets them
+/// from the WAL.
 const CATCH_UP_BYTES: usize = 4 << 20;
 
-/// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long before, so this covers
-/// only a thread that has failed. At 10 Mbit/s, 30 GB take seven hours.
+/// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long
+/// before, so this covers only a thread that has failed. At 10 Mbit/s, 30 GB take seven hours.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(12 * 3600);
 
 /// The files of a member besides its database.
@@ -41,7 +46,8 @@ pub trait DataDirectory {
     /// Decides how the log of a new member begins, and writes all files that must exist before its WAL does.
     fn prepare_first_start(&mut self) -> Result<FirstLog, Self::Error>;
 
-    /// Checks by its metadata that the WAL belongs to the database. Called only if comparing their last requests ([`LogMatch`]) decides nothing.
+    /// Checks by its metadata that the WAL belongs to the database. Called only if comparing their last
+    /// requests ([`LogMatch`]) decides nothing.
     fn check_wal(&self, metadata: &[u8]) -> Result<(), Self::Error>;
 
     /// Installs the snapshot that the WAL refers to, if there is one, and removes the files of all others.
@@ -64,7 +70,8 @@ pub struct FirstLog {
 /// Why the stored data cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StartupError {
-    /// The database has applied this number of entries, but there is no WAL. With a new WAL they would be applied twice.
+    /// The database has applied this number of entries, but there is no WAL. With a new WAL they would be
+    /// applied twice.
     #[error("the database has applied {0} Raft log entries, but the WAL is missing")]
     WalMissing(u64),
     /// The WAL cannot be read or created.
@@ -126,7 +133,8 @@ pub fn recover<D: DataDirectory>(
         let FirstLog { id, cluster_id, hard_state, entries } = directory.prepare_first_start()?;
         let metadata = Metadata { node_id: Some(id), cluster_id: Some(cluster_id) }.encode_to_vec();
         let (disk, path, options) = directory.wal();
-        // The WAL is created atomically, since a log with only some of its first entries would have only some of the voters.
+        // The WAL is created atomically, since a log with only some of its first entries would have only some
+        // of the voters.
         let wal = Wal::bootstrap(disk, path, &metadata, options, hard_state.as_ref(), &entries);
         drop(wal.map_err(StartupError::Wal)?);
     }
@@ -172,7 +180,8 @@ fn open_machine(backend: &Backend, options: apply::Options) -> Result<(Machine, 
     })
 }
 
-/// The log that every initial member of a cluster begins with: one committed entry for each of them, as in etcd.
+/// The log that every initial member of a cluster begins with: one committed entry for each of them, as in
+/// etcd.
 pub fn initial_entries<'a>(members: impl IntoIterator<Item = &'a Member>) -> (HardState, Vec<Entry>) {
     let encode = |member: &Member| (NodeId(member.id), Arc::from(&*apply::to_json(member)));
     raft::bootstrap(&members.into_iter().map(encode).collect::<Vec<_>>())
@@ -197,8 +206,8 @@ pub fn raft_config(settings: &ControllerSettings, id: u64, seed: u64) -> raft::C
     }
 }
 
-/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)`. A member that had lost entries
-/// continues its recovery.
+/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)`. A member that had
+/// lost entries continues its recovery.
 pub fn restore_node(
     config: raft::Config,
     machine: &Machine,

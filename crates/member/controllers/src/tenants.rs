@@ -33,7 +33,8 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     Ok(host.commit(StateChange::from(change), None).await?)
 }
 
-/// A request that sets every field of the tenant, and so also repairs a member that missed a change while it ran etcd.
+/// A request that sets every field of the tenant, and so also repairs a member that missed a change while it
+/// ran etcd.
 fn with_all_fields(tenant: Tenant) -> ChangeTenantRequest {
     ChangeTenantRequest {
         name: tenant.name,

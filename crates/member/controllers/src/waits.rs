@@ -1,8 +1,9 @@
 //! Records the work that keeps failing and why, for `cairn status` and a metric.
 //!
-//! [`retry`] repeats work until it succeeds. A loop that goes on after a success passes the result of each attempt to
-//! [`report`] itself. Work that has failed repeatedly for some seconds is logged, and is [`current`] until it succeeds, its
-//! member is removed, or the term changes. So a single failure raises no alarm, and a former leader has nothing to clean up.
+//! [`retry`] repeats work until it succeeds. A loop that goes on after a success passes the result of each
+//! attempt to [`report`] itself. Work that has failed repeatedly for some seconds is logged, and is
+//! [`current`] until it succeeds, its member is removed, or the term changes. So a single failure raises no
+//! alarm, and a former leader has nothing to clean up.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -57,7 +58,8 @@ struct Wait {
 }
 
 impl Waits {
-    /// Records the result of an attempt. Returns the error if the work has just exceeded the grace period, and is to be logged.
+    /// Records the result of an attempt. Returns the error if the work has just exceeded the grace period,
+    /// and is to be logged.
     fn note(&self, work: Work, error: Option<String>, term: u64, now: Duration) -> Option<String> {
         let mut waits = self.0.lock();
         waits.retain(|known, wait| wait.term == term && (*known != work || error.is_some()));
@@ -93,7 +95,8 @@ pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>
     }
 }
 
-/// A message for each kind of work that keeps failing: what it is, why it fails, and what the operator should do.
+/// A message for each kind of work that keeps failing: what it is, why it fails, and what the operator should
+/// do.
 pub fn current(member: &impl LocalMember) -> Vec<String> {
     let reasons = member.phases().waits.reasons(member.raft().term());
     reasons

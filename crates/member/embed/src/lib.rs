@@ -1,8 +1,9 @@
 //! Runs a member inside a Rust program: [`start`] takes a [`Config`] and returns a [`Handle`].
 //!
-//! This is the only place where a member is assembled from `server` and `web`. The `cairn` binary, `cairn dev` and the tests
-//! all use it. It leaves the process to its caller: it installs no signal handler, never exits, and changes no limit. Log
-//! events go to the caller's `tracing` subscriber, if there is one. A process can run any number of members.
+//! This is the only place where a member is assembled from `server` and `web`. The `cairn` binary,
+//! `cairn dev` and the tests all use it. It leaves the process to its caller: it installs no signal handler,
+//! never exits, and changes no limit. Log events go to the caller's `tracing` subscriber, if there is one. A
+//! process can run any number of members.
 //!
 //! A member has its own threads and runtimes. The async methods of [`Handle`] work on any executor.
 //!
@@ -43,7 +44,8 @@ impl Config {
         Self { member, ports: PortSettings::default(), listeners, on_thread_start: None }
     }
 
-    /// A cluster of one member on two free ports of 127.0.0.1. The data directory is created if it does not exist.
+    /// A cluster of one member on two free ports of 127.0.0.1. The data directory is created if it does not
+    /// exist.
     ///
     /// # Errors
     /// A port cannot be bound.
@@ -109,7 +111,8 @@ impl fmt::Display for Ended {
 
 impl std::error::Error for Ended {}
 
-/// Opens the data directory and starts a member. Returns before the member has a leader; see [`Handle::ready`].
+/// Opens the data directory and starts a member. Returns before the member has a leader; see
+/// [`Handle::ready`].
 ///
 /// The call blocks while the data are read, so an async program should make it on a thread that may block.
 ///
@@ -120,8 +123,8 @@ pub fn start(mut config: Config) -> Result<Handle, Error> {
     start_with(role, config, || ()).map(|(handle, ())| handle)
 }
 
-/// As [`start`], for a caller that has run [`server::prepare`] itself. Calls `before_serving` after the data is read and
-/// before the first connection is accepted.
+/// As [`start`], for a caller that has run [`server::prepare`] itself. Calls `before_serving` after the data
+/// is read and before the first connection is accepted.
 ///
 /// # Errors
 /// As for [`start`].
@@ -238,7 +241,10 @@ impl Handle {
         }
     }
 
-    /// Stops the member: transfers its leadership, closes its connections and flushes its data. When this returns, its files and ports are released, so a member can start on the same directory. The caller must not keep a clone of [`Handle::member`], which holds the database open; this call waits up to a minute for such a clone to be dropped.
+    /// Stops the member: transfers its leadership, closes its connections and flushes its data. When this
+    /// returns, its files and ports are released, so a member can start on the same directory. The caller
+    /// must not keep a clone of [`Handle::member`], which holds the database open; this call waits up to a
+    /// minute for such a clone to be dropped.
     ///
     /// # Errors
     /// The first failure of a thread, before or during the stop.
@@ -251,7 +257,8 @@ impl Handle {
         stopped
     }
 
-    /// As [`Handle::stop`], but does not wait for a background job, such as a hash, that holds the database open.
+    /// As [`Handle::stop`], but does not wait for a background job, such as a hash, that holds the database
+    /// open.
     ///
     /// # Errors
     /// As for [`Handle::stop`].
@@ -260,8 +267,8 @@ impl Handle {
         self.failures.get_mut().first_so_far().map_or(Ok(()), |failure| Err(Ended::Failed(failure)))
     }
 
-    /// Leaves the member's threads running, for a caller that is about to exit or to replace its process. Every acknowledged
-    /// write is already in the WAL.
+    /// Leaves the member's threads running, for a caller that is about to exit or to replace its process.
+    /// Every acknowledged write is already in the WAL.
     pub fn detach(mut self) {
         self.server = None;
     }

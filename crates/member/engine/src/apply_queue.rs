@@ -1,8 +1,8 @@
 //! The entries and snapshots that wait to be applied, and who applies them.
 //!
-//! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few puts or
-//! updates committed applies them itself, which saves their clients two thread switches. Jobs that may take long or must wait
-//! for room are left to the thread "apply".
+//! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few
+//! puts or updates committed applies them itself, which saves their clients two thread switches. Jobs that
+//! may take long or must wait for room are left to the thread "apply".
 
 use std::collections::VecDeque;
 
@@ -29,12 +29,14 @@ pub(crate) enum ApplyJob {
     Install(Snapshot),
 }
 
-/// The writer of the replicated state, and its jobs. The queue needs no limit, since Raft limits the bytes that it has returned and that are not yet applied.
+/// The writer of the replicated state, and its jobs. The queue needs no limit, since Raft limits the bytes
+/// that it has returned and that are not yet applied.
 pub struct ApplyQueue {
     waiting: Mutex<Waiting>,
     /// Wakes the thread "apply".
     arrived: Condvar,
-    /// `None` once applying has stopped or failed. A thread that releases this lock must check for new jobs afterwards.
+    /// `None` once applying has stopped or failed. A thread that releases this lock must check for new jobs
+    /// afterwards.
     worker: Mutex<Option<Box<ApplyWorker>>>,
 }
 
@@ -78,7 +80,8 @@ impl ApplyQueue {
         is_quick
     }
 
-    /// Takes the next job if it is quick and the write buffer has room. Both are checked again, since another thread may have applied a job meanwhile.
+    /// Takes the next job if it is quick and the write buffer has room. Both are checked again, since another
+    /// thread may have applied a job meanwhile.
     fn take_quick(&self, backend: &Backend) -> Option<ApplyJob> {
         let jobs = &mut self.waiting.lock().jobs;
         let place = quick(jobs).filter(|_| backend.has_room())?;
@@ -160,7 +163,9 @@ pub fn apply_waiting<H: Host>(host: &H) -> Result<(), ApplyError> {
     }
 }
 
-/// Applies the quick jobs that wait, and wakes the thread "apply" for any other. Returns at once if another thread is applying, since that thread checks for more jobs itself. Returns true if it stopped at [`MAX_QUICK_JOBS`], so that jobs may be left.
+/// Applies the quick jobs that wait, and wakes the thread "apply" for any other. Returns at once if another
+/// thread is applying, since that thread checks for more jobs itself. Returns true if it stopped at
+/// [`MAX_QUICK_JOBS`], so that jobs may be left.
 pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
     let engine = host.engine();
     let queue = &engine.apply_queue;
@@ -181,7 +186,8 @@ pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
     true
 }
 
-/// Applies a job. If this fails or panics, the worker is dropped, so that no thread applies anything to a half-changed state.
+/// Applies a job. If this fails or panics, the worker is dropped, so that no thread applies anything to a
+/// half-changed state.
 fn apply_job<H: Host>(host: &H, worker: &mut Option<Box<ApplyWorker>>, job: ApplyJob) -> Result<(), Failure> {
     let Some(mut own) = worker.take() else { return Ok(()) };
     match job {

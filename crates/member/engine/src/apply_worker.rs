@@ -1,6 +1,7 @@
 //! Applies committed entries in log order, in runs.
 //!
-//! For each run, the state machine first makes the changes readable. Then the results and events of the run are sent to the shards together.
+//! For each run, the state machine first makes the changes readable. Then the results and events of the run
+//! are sent to the shards together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::leases;
 use crate::lost_leader;
 use crate::proposal::{Applying, ProposalResult, RequestId, internal_proposal};
 
-/// A run ends once its events have this many bytes. A short entry can produce large events, as with a put that keeps its value, and the write buffer frees space only between runs.
+/// A run ends once its events have this many bytes. A short entry can produce large events, as with a put
+/// that keeps its value, and the write buffer frees space only between runs.
 const RUN_BYTES: usize = 8 << 20;
 
 /// The only writer of the replicated state, and the results of the present run.
@@ -33,7 +35,8 @@ pub(crate) struct ApplyWorker {
     /// The [weight](crate::mailbox::weight) of `events`.
     event_bytes: usize,
     conf_changes: Vec<ConfChangeV2>,
-    /// The results of writes that exceeded the quota. They are held until the NOSPACE alarm is active, so that a client which gets such a result also finds the alarm (etcd does the same).
+    /// The results of writes that exceeded the quota. They are held until the NOSPACE alarm is active, so
+    /// that a client which gets such a result also finds the alarm (etcd does the same).
     over_quota: Vec<(RequestId, ProposalResult)>,
     /// Whether the present run contains a compaction.
     compacts: bool,
@@ -111,7 +114,8 @@ impl ApplyWorker {
         self.seal(host);
         // Planted: etcd-decision-unflushed.
         if std::mem::take(&mut self.has_queried_etcd) && !planted::is("etcd-decision-unflushed") {
-            // The WAL does not record the decision, and after a crash no etcd member may be left to query again.
+            // The WAL does not record the decision, and after a crash no etcd member may be left to query
+            // again.
             engine.backend.flush_all().map_err(Failure::Backend)?;
         }
         engine.status.set_applied(last.0);
@@ -127,7 +131,8 @@ impl ApplyWorker {
         Ok(count)
     }
 
-    /// Applies one entry and collects its results. `clock` holds the time at which the previous entry ended, and is advanced, so that measuring needs one clock read per entry.
+    /// Applies one entry and collects its results. `clock` holds the time at which the previous entry ended,
+    /// and is advanced, so that measuring needs one clock read per entry.
     fn apply_entry<H: Host>(
         &mut self,
         host: &H,
@@ -175,7 +180,8 @@ impl ApplyWorker {
         Ok(())
     }
 
-    /// Applies a change of the members as etcd's members have. Returns the corrected entry too, if there is one.
+    /// Applies a change of the members as etcd's members have. Returns the corrected entry too, if there is
+    /// one.
     fn apply_change<H: Host>(
         &mut self,
         host: &H,
@@ -222,7 +228,8 @@ impl ApplyWorker {
         failpoints::hit("afterWritebackBuf");
         if compacts {
             failpoints::hit("compactAfterCommitScheduledCompact");
-            // Every member starts at once, since the leader will request the hash of the history before the compaction.
+            // Every member starts at once, since the leader will request the hash of the history before the
+            // compaction.
             host.compaction_applied();
         }
     }

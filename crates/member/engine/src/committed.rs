@@ -1,8 +1,9 @@
 //! The boundary between the two halves of the pipeline: ordering entries, and applying them.
 //!
-//! Applying and serving need only what passes through these functions: committed entries in order, snapshots, read indexes,
-//! and the current leader. In a member, [`crate::drive`] gets them from Raft. A host without Raft
-//! ([`crate::Engine::without_raft`]) gets them elsewhere, calls these functions from one thread, and then calls [`crate::drive`].
+//! Applying and serving need only what passes through these functions: committed entries in order, snapshots,
+//! read indexes, and the current leader. In a member, [`crate::drive`] gets them from Raft. A host without
+//! Raft ([`crate::Engine::without_raft`]) gets them elsewhere, calls these functions from one thread, and
+//! then calls [`crate::drive`].
 
 use raft::{Entry, Snapshot};
 

@@ -1,6 +1,10 @@
 //! Runs Raft on whichever thread has queued input for it, under one lock.
 //!
-//! Raft has no thread. A thread that has added an input to the inbox tries to take the lock. If it succeeds, it passes all waiting inputs to Raft, including those of other threads. If it fails, it returns: the holder checks the inbox again after releasing the lock, so no input is missed. This saves two thread switches per batch: a shard's read round usually completes on the shard's own thread, and the thread of the log commits what it has just synced.
+//! Raft has no thread. A thread that has added an input to the inbox tries to take the lock. If it succeeds,
+//! it passes all waiting inputs to Raft, including those of other threads. If it fails, it returns: the
+//! holder checks the inbox again after releasing the lock, so no input is missed. This saves two thread
+//! switches per batch: a shard's read round usually completes on the shard's own thread, and the thread of
+//! the log commits what it has just synced.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +25,8 @@ use crate::node::Node;
 use crate::proposal::{ProposalResult, RequestId};
 use crate::raft_status::Leadership;
 
-/// Marks raft as broken and ends the member if the thread panics while it runs raft, even if a caller catches the panic.
+/// Marks raft as broken and ends the member if the thread panics while it runs raft, even if a caller catches
+/// the panic.
 struct BreakOnPanic<'a>(&'a Engine);
 
 impl Drop for BreakOnPanic<'_> {
@@ -33,16 +38,19 @@ impl Drop for BreakOnPanic<'_> {
     }
 }
 
-/// How often a thread runs Raft in a row before it returns to its own work. Other threads rarely add inputs fast enough to reach this.
+/// How often a thread runs Raft in a row before it returns to its own work. Other threads rarely add inputs
+/// fast enough to reach this.
 const MAX_RUNS: usize = 16;
 
-/// Gives raft all inputs that wait, unless another thread does so, and has committed entries applied. Must not be
-/// called with a lock that applying needs. Without Raft the inputs are left to [`Host::inputs_waiting`].
+/// Gives raft all inputs that wait, unless another thread does so, and has committed entries applied. Must
+/// not be called with a lock that applying needs. Without Raft the inputs are left to
+/// [`Host::inputs_waiting`].
 pub fn drive<H: Host>(host: &H) {
     while drive_briefly(host) {}
 }
 
-/// Like [`drive`], but with a bounded amount of work, for a thread that also serves clients. If it returns true, inputs may be left that no other thread will handle, so the caller must call it again soon.
+/// Like [`drive`], but with a bounded amount of work, for a thread that also serves clients. If it returns
+/// true, inputs may be left that no other thread will handle, so the caller must call it again soon.
 pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     let engine = host.engine();
     let Some(node) = &engine.node else {
@@ -72,8 +80,8 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     true
 }
 
-/// Raft's state. Waits for the thread that runs raft, so it must not be called there. Without Raft it is the state of a
-/// follower that has only committed entries, and none in memory.
+/// Raft's state. Waits for the thread that runs raft, so it must not be called there. Without Raft it is the
+/// state of a follower that has only committed entries, and none in memory.
 pub fn status<H: Host>(host: &H) -> Status {
     query_raft(host, Raft::status).unwrap_or_else(|| {
         let engine = host.engine();
@@ -123,7 +131,8 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     engine.status.set_apply_stall(node.apply_stall);
     loop {
         let ready = node.ready();
-        // This must be published before any other thread or member can learn of a commit, or of another voter.
+        // This must be published before any other thread or member can learn of a commit, or of another
+        // voter.
         engine.status.set_local_read_index(node.raft());
         let Some(ready) = ready else { break };
         host.observe_ready(&ready);
@@ -134,7 +143,10 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     }
 }
 
-/// Checks waiting membership changes against the present members, and drops those that would lose the quorum. A change that has waited behind another one was checked against the members before it, and two changes that each keep the quorum may lose it together. If the change was held for another member, its proposer gets a timeout, as in etcd.
+/// Checks waiting membership changes against the present members, and drops those that would lose the quorum.
+/// A change that has waited behind another one was checked against the members before it, and two changes
+/// that each keep the quorum may lose it together. If the change was held for another member, its proposer
+/// gets a timeout, as in etcd.
 fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     let loses_quorum = |kind: EntryKind, data: &[u8]| {
         kind == EntryKind::ConfChange
@@ -188,7 +200,8 @@ fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
 /// Reports a proposal that Raft has dropped to the shard that waits for it.
 fn dropped(engine: &Engine, id: RequestId, reason: DropReason) {
     let result = match reason {
-        // The proposal is in no log, and can be retried when there is a leader, or when the change before it is applied.
+        // The proposal is in no log, and can be retried when there is a leader, or when the change before it
+        // is applied.
         DropReason::NoLeader
         | DropReason::Transferring
         | DropReason::NotMember

@@ -74,13 +74,17 @@ pub struct Parts<N = Node> {
 /// Limits of a pipeline. A member with little memory lowers the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// The most entries in a run: enough to share wake-ups, and few enough that the first result does not wait long.
+    /// The most entries in a run: enough to share wake-ups, and few enough that the first result does not
+    /// wait long.
     pub run: usize,
-    /// The bytes of events that may wait for a busy shard. Beyond this, the shard reads them from history instead.
+    /// The bytes of events that may wait for a busy shard. Beyond this, the shard reads them from history
+    /// instead.
     pub mailbox_bytes: usize,
-    /// The bytes of proposals that may wait for raft before new ones are refused. Messages may have half as many.
+    /// The bytes of proposals that may wait for raft before new ones are refused. Messages may have half as
+    /// many.
     pub inbox_bytes: usize,
-    /// The most lease checkpoints in one entry, when a leader checkpoints all leases at once. The default makes an entry of about 150 kB, which is applied in a few milliseconds.
+    /// The most lease checkpoints in one entry, when a leader checkpoints all leases at once. The default
+    /// makes an entry of about 150 kB, which is applied in a few milliseconds.
     pub checkpoints_per_entry: usize,
 }
 
@@ -96,7 +100,8 @@ impl Default for Settings {
 }
 
 impl Engine {
-    /// An idle pipeline. The first [`crate::drive`] applies the entries in the log that the machine has not applied.
+    /// An idle pipeline. The first [`crate::drive`] applies the entries in the log that the machine has not
+    /// applied.
     pub fn new(parts: Parts) -> Engine {
         let Parts { id, cluster_id, backend, machine, shared, node, shards, settings } = parts;
         let parts = Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
@@ -105,8 +110,9 @@ impl Engine {
         Engine { node: Some(Mutex::new(node)), ..engine }
     }
 
-    /// A pipeline that only applies and serves. Its host takes proposals and read rounds from the [`Inbox`], and provides
-    /// committed entries through [`crate::commit`]. `election_ticks` is the cluster's election timeout.
+    /// A pipeline that only applies and serves. Its host takes proposals and read rounds from the [`Inbox`],
+    /// and provides committed entries through [`crate::commit`]. `election_ticks` is the cluster's election
+    /// timeout.
     pub fn without_raft(parts: Parts<()>, election_ticks: u64) -> Engine {
         let Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings } = parts;
         assert!(shards <= MAX_SHARDS, "{shards} shards, but request IDs support at most {MAX_SHARDS}");
@@ -202,7 +208,8 @@ impl Engine {
         &self.mailboxes
     }
 
-    /// The term in which this member became the primary for leases, which decides their expiry. Valid only while it is the primary.
+    /// The term in which this member became the primary for leases, which decides their expiry. Valid only
+    /// while it is the primary.
     pub fn primary_term(&self) -> Term {
         Term(self.primary_term.load(Ordering::Acquire))
     }
@@ -237,7 +244,8 @@ impl Engine {
 
     /// Ends a read round that a quorum has confirmed, now or once `index` is applied.
     pub fn confirm_read(&self, id: ReadId, index: Index) {
-        // The lock orders this read of `applied` with the applying thread's update: either the index is applied already, or `release_reads` finds the round in the list.
+        // The lock orders this read of `applied` with the applying thread's update: either the index is
+        // applied already, or `release_reads` finds the round in the list.
         let mut waiting = self.waiting_reads.lock();
         if self.status.applied() >= index.0 {
             drop(waiting);

@@ -13,7 +13,8 @@ pub enum Error {
     TimeoutLeaderFail,
     /// A timeout, during which the connection to the leader or to a quorum was lost. The outcome is unknown.
     TimeoutConnectionLost,
-    /// No leader accepted the request within the time allowed. It is in no log, so the client can safely retry at another member.
+    /// No leader accepted the request within the time allowed. It is in no log, so the client can safely
+    /// retry at another member.
     NotProposed,
     /// The transfer of leadership took longer than allowed.
     TimeoutLeaderTransfer,

@@ -1,4 +1,5 @@
-//! The flush: moves applied changes from the write buffer to the store's file, and then lets the log drop old segments.
+//! The flush: moves applied changes from the write buffer to the store's file, and then lets the log drop old
+//! segments.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::log_writer::LogJob;
 /// When to flush, and how much of the log to keep.
 #[derive(Clone, Copy, Debug)]
 pub struct FlushPolicy {
-    /// The age at which applied changes are flushed even if they are few. It limits what a restart has to replay. The
-    /// log has all of these changes, so no data depends on it.
+    /// The age at which applied changes are flushed even if they are few. It limits what a restart has to
+    /// replay. The log has all of these changes, so no data depends on it.
     pub max_age: Duration,
     /// Applied entries between two snapshot records in the log.
     pub entries_per_record: u64,
@@ -70,9 +71,9 @@ impl Flusher {
     }
 }
 
-/// Writes a snapshot record, since everything up to the flushed index is durable in the store, and lets the log drop
-/// older segments, except for the entries kept for followers. The record has the configuration at exactly that index;
-/// the present one may be newer.
+/// Writes a snapshot record, since everything up to the flushed index is durable in the store, and lets the
+/// log drop older segments, except for the entries kept for followers. The record has the configuration at
+/// exactly that index; the present one may be newer.
 fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flushed) {
     let engine = host.engine();
     let conf_state = flushed.conf_state.as_deref().and_then(apply::snapshot::conf_state_of);

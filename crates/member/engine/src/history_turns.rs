@@ -1,8 +1,9 @@
 //! Decides which watch stream of a shard reads past events from the database next.
 //!
-//! A step of reading history takes up to some milliseconds. If a thousand streams are behind, as after a restart of
-//! their clients, each of them is ready to take one, and all other connections of the thread would wait for a thousand
-//! steps. So streams take turns: one step is permitted each time that all ready tasks and sockets have been served.
+//! A step of reading history takes up to some milliseconds. If a thousand streams are behind, as after a
+//! restart of their clients, each of them is ready to take one, and all other connections of the thread would
+//! wait for a thousand steps. So streams take turns: one step is permitted each time that all ready tasks and
+//! sockets have been served.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -13,8 +13,8 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::raft_status::Leadership;
 
-/// The surroundings of one member's pipeline: clock, peers, files, threads, log and metrics. No call blocks for long;
-/// the host has threads of its own for work that takes time.
+/// The surroundings of one member's pipeline: clock, peers, files, threads, log and metrics. No call blocks
+/// for long; the host has threads of its own for work that takes time.
 pub trait Host: Sized {
     /// The pipeline.
     fn engine(&self) -> &Engine;
@@ -24,8 +24,8 @@ pub trait Host: Sized {
 
     // ---- peers and files
 
-    /// Queues messages for their receivers; [`Host::send_queued`] follows. An append may be delayed for a member that
-    /// `raft` names ([`Raft::can_defer_append`]).
+    /// Queues messages for their receivers; [`Host::send_queued`] follows. An append may be delayed for a
+    /// member that `raft` names ([`Raft::can_defer_append`]).
     fn queue_messages(&self, messages: Vec<Message>, raft: &Raft);
 
     /// Sends all queued messages, also those of other threads.
@@ -34,8 +34,9 @@ pub trait Host: Sized {
     /// Raft has refused a message.
     fn refused(&self, from: NodeId, why: Refusal);
 
-    /// This member's [`Raft::recovery`] has begun, changed or ended. The host records on disk that one is under way
-    /// before it returns, and calls [`crate::Node::begin_recovery`] at the next start if it finds that record.
+    /// This member's [`Raft::recovery`] has begun, changed or ended. The host records on disk that one is
+    /// under way before it returns, and calls [`crate::Node::begin_recovery`] at the next start if it finds
+    /// that record.
     fn recovery_changed(&self, recovery: Option<Recovery>);
 
     /// True if one of the peers is an etcd member.
@@ -46,7 +47,9 @@ pub trait Host: Sized {
         true
     }
 
-    /// Queries the other members whether etcd has accepted the [undecided](apply::UndecidedConfChanges) learner in this entry. Only the thread "apply" calls this. It blocks for some round trips, or for seconds if a member does not respond.
+    /// Queries the other members whether etcd has accepted the [undecided](apply::UndecidedConfChanges)
+    /// learner in this entry. Only the thread "apply" calls this. It blocks for some round trips, or for
+    /// seconds if a member does not respond.
     fn query_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
         Evidence::NO_ETCD
     }
@@ -59,8 +62,8 @@ pub trait Host: Sized {
         true
     }
 
-    /// Starts to make a snapshot for a member that needs entries which the log no longer has. Raft gets the result by
-    /// [`Raft::provide_snapshot`] or [`Raft::report_snapshot`].
+    /// Starts to make a snapshot for a member that needs entries which the log no longer has. Raft gets the
+    /// result by [`Raft::provide_snapshot`] or [`Raft::report_snapshot`].
     fn make_snapshot(&self, to: NodeId);
 
     /// Replaces the machine's state by a snapshot whose body has arrived.
@@ -105,15 +108,18 @@ pub trait Host: Sized {
 
     // ---- threads
 
-    /// Only for [`Engine::without_raft`]: the inbox has inputs, which the host must take soon. Called on any thread.
+    /// Only for [`Engine::without_raft`]: the inbox has inputs, which the host must take soon. Called on any
+    /// thread.
     fn inputs_waiting(&self) {}
 
-    /// Called at each tick. Returns the ticks for which the thread of a shard has been blocked, as by a read of the database.
+    /// Called at each tick. Returns the ticks for which the thread of a shard has been blocked, as by a read
+    /// of the database.
     fn shard_stall(&self) -> u64 {
         0
     }
 
-    /// Marks a point at which other threads may run. A simulator decides here whether they do; a server does nothing.
+    /// Marks a point at which other threads may run. A simulator decides here whether they do; a server does
+    /// nothing.
     #[inline(always)]
     fn pause(&self, _before: Pause) {}
 

@@ -1,6 +1,7 @@
 //! The queue of inputs for Raft.
 //!
-//! All inputs are taken at once, so that all waiting proposals become one append to the log, and all waiting reads share one round.
+//! All inputs are taken at once, so that all waiting proposals become one append to the log, and all waiting
+//! reads share one round.
 
 use parking_lot::Mutex;
 use raft::{Body, ConfChangeV2, Entry, Index, Message, NodeId, PersistId, Proposal, Raft, ReadId};
@@ -11,7 +12,8 @@ use crate::stall::Waits;
 /// The default of [`crate::Settings::inbox_bytes`].
 pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
 
-/// A closure that reports something to Raft, such as an unreachable peer or the entries that it has requested.
+/// A closure that reports something to Raft, such as an unreachable peer or the entries that it has
+/// requested.
 pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 
 /// The inputs for Raft, in the order in which [`crate::Node::feed`] passes them on.
@@ -23,7 +25,8 @@ pub struct Inputs {
     pub is_leaving: bool,
     /// The waits at the latest tick. The node counts those for the WAL and for applying itself.
     pub waits: Option<Waits>,
-    /// The applied indexes, in order. Each comes with the configuration changes that were applied since the previous one, except for those that the state machine refused.
+    /// The applied indexes, in order. Each comes with the configuration changes that were applied since the
+    /// previous one, except for those that the state machine refused.
     pub applied: Vec<(Vec<ConfChangeV2>, Index)>,
     /// All writes up to this one are durable.
     pub persisted: Option<PersistId>,
@@ -46,7 +49,8 @@ pub struct Inputs {
 /// The inputs that wait. Any thread adds to them; call [`crate::drive`] afterwards.
 pub struct Inbox {
     inner: Mutex<Inner>,
-    /// The bytes of proposals that may wait. Messages have half of this limit, which is more than a leader has in flight to one follower. Further messages are dropped, and Raft sends them again.
+    /// The bytes of proposals that may wait. Messages have half of this limit, which is more than a leader
+    /// has in flight to one follower. Further messages are dropped, and Raft sends them again.
     max_bytes: usize,
 }
 
@@ -59,9 +63,11 @@ impl Default for Inbox {
 #[derive(Default)]
 struct Inner {
     inputs: Inputs,
-    /// True if raft must run. An applied index alone is no reason: it only lets raft drop entries from memory.
+    /// True if raft must run. An applied index alone is no reason: it only lets raft drop entries from
+    /// memory.
     is_due: bool,
-    /// True if Raft must also run for the next applied index, because it withholds an acknowledgement until then.
+    /// True if Raft must also run for the next applied index, because it withholds an acknowledgement until
+    /// then.
     awaits_applied: bool,
     /// The sizes of the proposals and of the messages.
     proposal_bytes: usize,
@@ -118,7 +124,8 @@ impl Inbox {
         self.add(|inputs| inputs.persisted = Some(id));
     }
 
-    /// Reports that the log is applied up to `index`, with these configuration changes, and empties `changes`. Returns true if Raft must run now.
+    /// Reports that the log is applied up to `index`, with these configuration changes, and empties
+    /// `changes`. Returns true if Raft must run now.
     pub fn applied(&self, index: Index, changes: &mut Vec<ConfChangeV2>) -> bool {
         let inner = &mut *self.inner.lock();
         assert!(index >= inner.applied, "entry {index} is applied after entry {}", inner.applied);
@@ -194,7 +201,9 @@ impl Inbox {
         self.add(|inputs| inputs.transfer = Some(to));
     }
 
-    /// Adds ticks of the clock. If several calls wait, only the largest number counts, so that a process that was paused does not campaign at once. `stalled` means that the process has not run for an election timeout or more.
+    /// Adds ticks of the clock. If several calls wait, only the largest number counts, so that a process that
+    /// was paused does not campaign at once. `stalled` means that the process has not run for an election
+    /// timeout or more.
     pub fn tick(&self, ticks: u64, stalled: bool) {
         self.add(|inputs| {
             inputs.ticks = inputs.ticks.max(ticks);
@@ -202,7 +211,8 @@ impl Inbox {
         });
     }
 
-    /// Adds ticks for time that has not passed, to shorten the election timeout of a member that would have been contacted by a leader by now if there were one.
+    /// Adds ticks for time that has not passed, to shorten the election timeout of a member that would have
+    /// been contacted by a leader by now if there were one.
     pub fn advance_clock(&self, ticks: u64) {
         self.add(|inputs| inputs.ticks = ticks);
     }

@@ -13,15 +13,17 @@ use crate::proposal::{internal_caller, internal_proposal};
 /// The committed entries that may wait to be applied before new proposals are refused (etcd's number).
 pub const MAX_GAP: u64 = 5_000;
 
-/// The most leases revoked in one tick: if very many expire together, clients' proposals must still find room.
+/// The most leases revoked in one tick: if very many expire together, clients' proposals must still find
+/// room.
 const REVOKES_PER_TICK: usize = 2_000;
 
 /// The most checkpoints proposed in one tick, all in one entry (etcd's number).
 const CHECKPOINTS_PER_TICK: usize = 1_000;
 
-/// The number of leases that may be revoked while `gap` entries are committed and not applied, and `revoking` revocations are
-/// proposed and not applied. Clients are refused at [`MAX_GAP`], which revocations alone must not reach when a slow sync
-/// commits them all at once. Uncommitted entries of clients do not count, or many writers would stop all expiry.
+/// The number of leases that may be revoked while `gap` entries are committed and not applied, and `revoking`
+/// revocations are proposed and not applied. Clients are refused at [`MAX_GAP`], which revocations alone must
+/// not reach when a slow sync commits them all at once. Uncommitted entries of clients do not count, or many
+/// writers would stop all expiry.
 fn revokes(gap: u64, revoking: usize) -> usize {
     let waiting = gap.max(revoking as u64);
     let room = usize::try_from((MAX_GAP / 2).saturating_sub(waiting)).unwrap_or(usize::MAX);
@@ -30,8 +32,8 @@ fn revokes(gap: u64, revoking: usize) -> usize {
 
 const _: () = assert!(REVOKES_PER_TICK as u64 <= MAX_GAP / 2);
 
-/// Adds a tick of time for raft, as [`crate::Inbox::tick`] does. A leader also proposes to revoke expired leases, and
-/// checkpoints of others. Call [`crate::drive`] afterwards.
+/// Adds a tick of time for raft, as [`crate::Inbox::tick`] does. A leader also proposes to revoke expired
+/// leases, and checkpoints of others. Call [`crate::drive`] afterwards.
 pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
     engine.inbox.tick(1, stalled);
@@ -50,7 +52,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let caller = internal_caller(&engine.shared.auth);
     let may_checkpoint = may_checkpoint(host) && !stall.skips_checkpoints;
     let mut lessor = engine.shared.lessor.lock();
-    // The proposals are bound to this term. A later leader may know of renewals that this one does not, so this leader's revocations must not take effect in a later term.
+    // The proposals are bound to this term. A later leader may know of renewals that this one does not, so
+    // this leader's revocations must not take effect in a later term.
     let term = engine.primary_term();
     let committed = engine.status.committed();
     let applied = engine.status.applied();
@@ -73,8 +76,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let _ = engine.inbox.submit(&mut proposals, None);
 }
 
-/// True if checkpoints may be written. An etcd leader without its feature gate `LeaseCheckpoint` renews a lease only
-/// for the remaining time of its checkpoint, and so would end leases that are still in use.
+/// True if checkpoints may be written. An etcd leader without its feature gate `LeaseCheckpoint` renews a
+/// lease only for the remaining time of its checkpoint, and so would end leases that are still in use.
 fn may_checkpoint<H: Host>(host: &H) -> bool {
     !host.has_etcd_peer()
 }
@@ -88,8 +91,8 @@ fn checkpoints(left: &[(LeaseId, i64)], term: Term, per_entry: usize) -> impl It
     })
 }
 
-/// Proposes checkpoints of all leases, if this member leads. Called before it transfers its leadership or stops, so
-/// that the next leader continues with the remaining times.
+/// Proposes checkpoints of all leases, if this member leads. Called before it transfers its leadership or
+/// stops, so that the next leader continues with the remaining times.
 pub fn checkpoint_all_leases<H: Host>(host: &H) {
     let engine = host.engine();
     if !engine.status.is_leader() || !may_checkpoint(host) {
@@ -105,14 +108,14 @@ pub fn checkpoint_all_leases<H: Host>(host: &H) {
     drive(host);
 }
 
-/// Starts the clocks of all leases once the first entry of this leader's term is applied. Only then are all earlier
-/// renewals and checkpoints applied. Earlier, a lease could be given the remaining time of a checkpoint that a renewal
-/// has cleared.
+/// Starts the clocks of all leases once the first entry of this leader's term is applied. Only then are all
+/// earlier renewals and checkpoints applied. Earlier, a lease could be given the remaining time of a
+/// checkpoint that a renewal has cleared.
 pub(crate) fn term_begun<H: Host>(host: &H, term: Term) {
     let engine = host.engine();
     let mut lessor = engine.shared.lessor.lock();
-    // Checked under the lock, since a leader that steps down publishes that before it takes the lock to demote the
-    // lessor.
+    // Checked under the lock, since a leader that steps down publishes that before it takes the lock to
+    // demote the lessor.
     if engine.status.is_leader() && engine.status.term() == term.0 && !lessor.is_primary() {
         lessor.promote(host.now());
         engine.set_primary_term(term);

@@ -2,13 +2,16 @@
 //!
 //! # Problem
 //!
-//! The work that Raft requests must be done in a certain order, on several threads, while clients wait. A mistake in that order shows once in a million requests, and only if one thread overtakes another at the wrong time.
+//! The work that Raft requests must be done in a certain order, on several threads, while clients wait. A
+//! mistake in that order shows once in a million requests, and only if one thread overtakes another at the
+//! wrong time.
 //!
 //! # Idea
 //!
-//! Each step of the pipeline is a function that any thread may call. It gets a [`Host`], which has the clock, the peers
-//! and the files, and writes logs and metrics. A server calls the steps on real threads. The simulator calls the same
-//! steps on simulated ones, and decides at every [`Host::pause`] which of them runs next.
+//! Each step of the pipeline is a function that any thread may call. It gets a [`Host`], which has the clock,
+//! the peers and the files, and writes logs and metrics. A server calls the steps on real threads. The
+//! simulator calls the same steps on simulated ones, and decides at every [`Host::pause`] which of them runs
+//! next.
 //!
 //! ```text
 //!  shards ──inbox──▶ (raft) ──log queue──▶ log ──inbox──▶ (raft) ──apply queue──▶ apply
@@ -16,9 +19,13 @@
 //!                          log: drop segments ◀── flusher ◀── write buffer ◀────────┘
 //! ```
 //!
-//! Every queue is emptied as a whole. So one wake-up, one append to the log, one sync and one batch of results serve all requests that are waiting, and a single request is not delayed.
+//! Every queue is emptied as a whole. So one wake-up, one append to the log, one sync and one batch of
+//! results serve all requests that are waiting, and a single request is not delayed.
 //!
-//! A *shard* is a single-threaded runtime that serves client connections. A *read round* is one ReadIndex request, which the linearizable reads of a shard share. A *run* is a group of consecutive entries that are applied together. The *machine* is the replicated state machine, and the *lessor* is its table of leases. `planted::is` enables a deliberate bug, in test builds only.
+//! A *shard* is a single-threaded runtime that serves client connections. A *read round* is one ReadIndex
+//! request, which the linearizable reads of a shard share. A *run* is a group of consecutive entries that are
+//! applied together. The *machine* is the replicated state machine, and the *lessor* is its table of leases.
+//! `planted::is` enables a deliberate bug, in test builds only.
 //!
 //! | step | called by |
 //! |---|---|
@@ -30,8 +37,9 @@
 //!
 //! # Two halves
 //!
-//! The pipeline is split at the committed entry. The first half orders requests, and is the only one that uses Raft. The second
-//! half applies entries and serves clients, and runs without the first ([`Engine::without_raft`]).
+//! The pipeline is split at the committed entry. The first half orders requests, and is the only one that
+//! uses Raft. The second half applies entries and serves clients, and runs without the first
+//! ([`Engine::without_raft`]).
 //!
 //! | | modules |
 //! |---|---|
@@ -42,7 +50,8 @@
 //!
 //! # A write with one voter
 //!
-//! [`Node`] owns Raft. It receives what has happened ([`Inputs`]), and returns what is to be done ([`raft::Ready`]), without threads, clock or I/O. Inputs and outputs have Raft's own names.
+//! [`Node`] owns Raft. It receives what has happened ([`Inputs`]), and returns what is to be done
+//! ([`raft::Ready`]), without threads, clock or I/O. Inputs and outputs have Raft's own names.
 //!
 //! | input | ready |
 //! |---|---|
@@ -52,19 +61,21 @@
 //! | `applied: 5` | nothing; but these entries may be dropped from memory |
 //! | `persisted: 4` | `committed: [6: c]` |
 //!
-//! With more voters, `messages` come together with `persist`, and `committed` follows when the entries are durable on a
-//! majority.
+//! With more voters, `messages` come together with `persist`, and `committed` follows when the entries are
+//! durable on a majority.
 //!
 //! # What a node adds to a raft
 //!
-//! - A leader whose disk does not respond for an election timeout transfers its leadership to a member whose disk is known
-//!   to be faster. If all disks are slow there is none, and it stays.
-//! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it ([`Stall`]).
+//! - A leader whose disk does not respond for an election timeout transfers its leadership to a member whose
+//!   disk is known to be faster. If all disks are slow there is none, and it stays.
+//! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it
+//!   ([`Stall`]).
 //! - Proposals of other members wait while no leader accepts them.
-//! - A member that is far behind in applying delays its acknowledgements, and then accepts no entries ([`Node::limit_backlog`]).
+//! - A member that is far behind in applying delays its acknowledgements, and then accepts no entries
+//!   ([`Node::limit_backlog`]).
 //! - The only voter leads at once when it starts.
-//! - The commit index of a configuration change is synced, and a leader applies the change only when a majority has that
-//!   index on its disk.
+//! - The commit index of a configuration change is synced, and a leader applies the change only when a
+//!   majority has that index on its disk.
 //!
 //! # Locks
 //!
@@ -78,11 +89,13 @@
 //! | waiting reads | ending read rounds |
 //! | inbox, queues, mailboxes | adding and taking items |
 //!
-//! Only the thread "apply" and [`status`] block on one of the first two locks. All other threads use `try_lock` and leave if it fails, since the holder checks for new work after it has released the lock.
+//! Only the thread "apply" and [`status`] block on one of the first two locks. All other threads use
+//! `try_lock` and leave if it fails, since the holder checks for new work after it has released the lock.
 //!
 //! # What a host must do
 //!
-//! A host must stop the member after a failed write: if a [`raft::Persist`] is not durable, no later one may be. It must also pass another [`raft::Config::seed`] at every start.
+//! A host must stop the member after a failed write: if a [`raft::Persist`] is not durable, no later one may
+//! be. It must also pass another [`raft::Config::seed`] at every start.
 
 mod apply_queue;
 mod apply_worker;

@@ -1,6 +1,8 @@
 //! Writes Raft's entries and hard state to the WAL.
 //!
-//! The writer takes all waiting writes, appends them, and syncs once: group commit. There is no deliberate delay, since the next batch gathers while a sync runs. A write or sync that fails stops the member, so nothing is acknowledged after it.
+//! The writer takes all waiting writes, appends them, and syncs once: group commit. There is no deliberate
+//! delay, since the next batch gathers while a sync runs. A write or sync that fails stops the member, so
+//! nothing is acknowledged after it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,14 +18,15 @@ use crate::host::{Host, Pause, Synced};
 pub enum LogJob {
     /// Write this part of the log, sync it, and report that to Raft.
     Persist(Persist),
-    /// The store has everything up to `meta.index` on disk: write a snapshot record, and drop the segments that have
-    /// only entries up to `release_to`.
+    /// The store has everything up to `meta.index` on disk: write a snapshot record, and drop the segments
+    /// that have only entries up to `release_to`.
     Flushed {
         /// The flushed index, and the configuration there.
         meta: SnapshotMeta,
         /// Followers may still need the entries after this one.
         release_to: Index,
-        /// An active follower is known to need the entries after this index. They are kept unless they are larger than the database, in which case a snapshot costs less.
+        /// An active follower is known to need the entries after this index. They are kept unless they are
+        /// larger than the database, in which case a snapshot costs less.
         needed_after: Option<Index>,
     },
 }
@@ -114,14 +117,17 @@ impl LogWriter {
         if let Some(index) = release_to {
             host.discard(self.wal.release_to(index)?);
         }
-        // No request waits now, so this is the time to create the next segment, which a batch would otherwise wait for.
+        // No request waits now, so this is the time to create the next segment, which a batch would otherwise
+        // wait for.
         self.wal.prepare()?;
         host.engine().is_log_too_large.store(self.excess(host).is_some(), Ordering::Relaxed);
         host.log_is_busy(false);
         Ok(())
     }
 
-    /// If the WAL exceeds its size limit, the index up to which entries must be dropped, even if followers need them. The limit is a quarter of the quota, or the size of the stored data if that is more. Such a follower gets a snapshot, which is smaller.
+    /// If the WAL exceeds its size limit, the index up to which entries must be dropped, even if followers
+    /// need them. The limit is a quarter of the quota, or the size of the stored data if that is more. Such a
+    /// follower gets a snapshot, which is smaller.
     fn excess<H: Host>(&self, host: &H) -> Option<Index> {
         let engine = host.engine();
         let quota = engine.shared.quota.limit().unwrap_or(apply::quota::DEFAULT_BYTES);

@@ -1,6 +1,10 @@
 //! Fails the requests that were on their way to a leader when that leader was lost.
 //!
-//! Such a request may be in the old leader's log, or in no log. Once this member has applied the first entry of the next term, every surviving entry of the old log is applied and has its result. An old leader that is still connected may yet forward the proposals that it has received, so it gets one more election timeout. After that, a request without a result was most likely lost. Its client learns that the outcome is unknown, without waiting for the request timeout. The request is never proposed again.
+//! Such a request may be in the old leader's log, or in no log. Once this member has applied the first entry
+//! of the next term, every surviving entry of the old log is applied and has its result. An old leader that
+//! is still connected may yet forward the proposals that it has received, so it gets one more election
+//! timeout. After that, a request without a result was most likely lost. Its client learns that the outcome
+//! is unknown, without waiting for the request timeout. The request is never proposed again.
 
 use std::time::Duration;
 
@@ -27,7 +31,8 @@ pub(crate) fn follow<H: Host>(host: &H, before: Leadership, now: Leadership) {
     }
 }
 
-/// Starts the countdown, once the first entry of the current term is applied and all results up to there are posted.
+/// Starts the countdown, once the first entry of the current term is applied and all results up to there are
+/// posted.
 pub(crate) fn term_begun(engine: &Engine, term: Term) {
     if let Some(lost) = &mut *engine.lost_leader.lock()
         && engine.status.term() == term.0
@@ -36,7 +41,8 @@ pub(crate) fn term_begun(engine: &Engine, term: Term) {
     }
 }
 
-/// Counts a tick, and notifies the shards of the lost requests once the old leader can no longer forward them.
+/// Counts a tick, and notifies the shards of the lost requests once the old leader can no longer forward
+/// them.
 pub(crate) fn tick<H: Host>(host: &H) {
     let engine = host.engine();
     let mut lost = engine.lost_leader.lock();

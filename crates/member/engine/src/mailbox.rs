@@ -1,6 +1,9 @@
-//! The queue from the member's other threads to a shard: results of proposals, confirmed reads and watch events.
+//! The queue from the member's other threads to a shard: results of proposals, confirmed reads and watch
+//! events.
 //!
-//! Whole batches are posted, and only the first post after the shard has emptied the mailbox wakes it: under load one wake-up delivers hundreds of results. Events that match none of the shard's watchers wait for the next wake-up. The shard passes events to its *hub*, which has its watchers.
+//! Whole batches are posted, and only the first post after the shard has emptied the mailbox wakes it: under
+//! load one wake-up delivers hundreds of results. Events that match none of the shard's watchers wait for the
+//! next wake-up. The shard passes events to its *hub*, which has its watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +19,8 @@ use crate::proposal::{ProposalResult, RequestId};
 /// The size of an event without its record.
 const EVENT_OVERHEAD: usize = 128;
 
-/// The largest weight of one deletion of many keys. The write buffer holds those keys anyway, and if the mailbox dropped the deletion, each stream would have to read them from history.
+/// The largest weight of one deletion of many keys. The write buffer holds those keys anyway, and if the
+/// mailbox dropped the deletion, each stream would have to read them from history.
 const DELETIONS_WEIGHT: usize = 1 << 20;
 
 /// The bytes that these events count toward the limit of a mailbox.
@@ -31,7 +35,8 @@ const MAX_UNWANTED_BATCHES: usize = 256;
 /// The queue between the member's threads and one shard.
 pub struct Mailbox {
     inner: Mutex<Inner>,
-    /// The bytes of events that may wait. A shard that is further behind reads them from history, so no event is lost.
+    /// The bytes of events that may wait. A shard that is further behind reads them from history, so no event
+    /// is lost.
     max_bytes: usize,
     /// The ids of the shard's first and last request in this process; 0 before the first.
     first_request: AtomicU64,
@@ -61,7 +66,8 @@ pub struct Mail {
     pub(crate) waiting_bytes: usize,
     /// Set if batches were dropped: the shard has to read all events up to this revision from history.
     pub(crate) skipped_to: Option<i64>,
-    /// The leader has changed: requests that waited for a leader are proposed, and read rounds that went to the previous leader are repeated.
+    /// The leader has changed: requests that waited for a leader are proposed, and read rounds that went to
+    /// the previous leader are repeated.
     pub(crate) leader: bool,
     /// Requests that went to a leader before this time and have no result are lost.
     pub(crate) lost_before: Option<Duration>,
@@ -126,7 +132,8 @@ impl Mailbox {
         }
     }
 
-    /// Posts something for watch streams alone, with events up to `revision`. `put` returns whether to wake the shard.
+    /// Posts something for watch streams alone, with events up to `revision`. `put` returns whether to wake
+    /// the shard.
     fn post_watched(&self, revision: i64, put: impl FnOnce(&mut Mail, &Interest) -> bool) {
         let waker = {
             let inner = &mut *self.inner.lock();
@@ -142,7 +149,9 @@ impl Mailbox {
         }
     }
 
-    /// Records whether the hub has streams. When the first stream opens, the hub skips the revisions that were not posted, so that the first watcher gets its events as they are published, and not in batches from history.
+    /// Records whether the hub has streams. When the first stream opens, the hub skips the revisions that
+    /// were not posted, so that the first watcher gets its events as they are published, and not in batches
+    /// from history.
     pub(crate) fn set_watched(&self, hub: &mut Hub, has_streams: bool) {
         let inner = &mut *self.inner.lock();
         if let Some(revision) = inner.unposted_revision.take_if(|_| has_streams) {
@@ -176,7 +185,8 @@ impl Mailbox {
         self.post(|mail| mail.reads.push((id, result)));
     }
 
-    /// Posts a batch of events whose weight is `bytes`. If the mailbox is full, the shard gets only their revision.
+    /// Posts a batch of events whose weight is `bytes`. If the mailbox is full, the shard gets only their
+    /// revision.
     pub(crate) fn post_events(&self, batch: &Arc<Batch>, bytes: usize) {
         self.post_watched(batch.last, |mail, interest| {
             mail.waiting_bytes += bytes;
@@ -212,7 +222,8 @@ impl Mailbox {
         self.post(|mail| mail.leader = true);
     }
 
-    /// Notifies the shard that requests which went to a leader before this time will get no result beyond those already posted.
+    /// Notifies the shard that requests which went to a leader before this time will get no result beyond
+    /// those already posted.
     pub(crate) fn post_lost(&self, before: Duration) {
         self.post(|mail| mail.lost_before = Some(before));
     }

@@ -42,8 +42,8 @@ pub struct Node {
     pub(crate) apply_stall: u64,
     waits: Waits,
     is_leaving: bool,
-    /// Set until this index is applied: the last committed configuration change that was in the log at the start. Before
-    /// that, this member does not know whether it is the only voter.
+    /// Set until this index is applied: the last committed configuration change that was in the log at the
+    /// start. Before that, this member does not know whether it is the only voter.
     starts_at: Option<Index>,
     /// Proposals of other members that no leader accepts at the moment, and when they came.
     held: Vec<(Entry, Duration)>,
@@ -113,14 +113,18 @@ impl Node {
         })
     }
 
-    /// Makes the node drop entries from other members while `bytes` of committed entries wait to be applied. Otherwise a member that applies more slowly than the others would keep ever more of the log in memory. `bytes` must not exceed [`raft::Limits::applying_bytes`].
+    /// Makes the node drop entries from other members while `bytes` of committed entries wait to be applied.
+    /// Otherwise a member that applies more slowly than the others would keep ever more of the log in memory.
+    /// `bytes` must not exceed [`raft::Limits::applying_bytes`].
     ///
-    /// From half of `bytes` on, acknowledgements are withheld. A leader whose window is the other half then sends nothing that would be dropped.
+    /// From half of `bytes` on, acknowledgements are withheld. A leader whose window is the other half then
+    /// sends nothing that would be dropped.
     pub fn limit_backlog(&mut self, bytes: usize) {
         self.max_backlog = Some(bytes);
     }
 
-    /// Sets the time after which no client waits for a held proposal or a read index. A tick lasts for `tick`.
+    /// Sets the time after which no client waits for a held proposal or a read index. A tick lasts for
+    /// `tick`.
     pub fn set_request_timeout(&mut self, timeout: Duration, tick: Duration) {
         self.request_timeout = timeout;
         self.raft.set_read_timeout(timeout.div_duration_f64(tick) as u64);
@@ -164,7 +168,9 @@ impl Node {
 
     /// Passes the inputs to Raft, at the time `now` of a monotonic clock. Call [`Node::ready`] afterwards.
     ///
-    /// The report of a stall comes first, and messages come before ticks: a message that waited during a stall counts before an election timeout ends. A transfer comes after the proposals, since a leader accepts none during one.
+    /// The report of a stall comes first, and messages come before ticks: a message that waited during a
+    /// stall counts before an election timeout ends. A transfer comes after the proposals, since a leader
+    /// accepts none during one.
     pub fn feed(&mut self, inputs: Inputs, now: Duration) {
         if inputs.stalled {
             self.raft.stalled();
@@ -188,7 +194,8 @@ impl Node {
         }
         for message in inputs.messages {
             match &message.body {
-                // The sender may be the leader by now: its first append can overtake what it proposed as a follower.
+                // The sender may be the leader by now: its first append can overtake what it proposed as a
+                // follower.
                 Body::Propose { entries }
                     if !self.accepts(entries) || self.raft.leader() == Some(message.from) =>
                 {
@@ -241,7 +248,8 @@ impl Node {
             && (changes == 0 || changes == 1 && self.raft.takes_conf_changes())
     }
 
-    /// Holds proposals of another member until a leader accepts them. Raft would drop them, and their clients would wait in vain. Holding is safe, since it looks like a delayed message.
+    /// Holds proposals of another member until a leader accepts them. Raft would drop them, and their clients
+    /// would wait in vain. Holding is safe, since it looks like a delayed message.
     fn hold(&mut self, entries: Vec<Entry>, now: Duration) {
         let most = MAX_HELD_BYTES.max(self.max_backlog.unwrap_or(0));
         for entry in entries {
@@ -259,7 +267,8 @@ impl Node {
         }
     }
 
-    /// Proposes the held entries that a leader now accepts, and drops those that have timed out. They are proposed in this member's name, since their sender may be the leader by now.
+    /// Proposes the held entries that a leader now accepts, and drops those that have timed out. They are
+    /// proposed in this member's name, since their sender may be the leader by now.
     fn propose_held(&mut self, now: Duration) {
         for (entry, since) in std::mem::take(&mut self.held) {
             let is_late = now.saturating_sub(since) > self.request_timeout;
@@ -289,7 +298,9 @@ impl Node {
         let change = ready.committed.iter().rfind(|entry| entry.is_conf_change());
         self.unwritten_change = change.map(|entry| entry.index).or(self.unwritten_change);
         if let Some(persist) = &mut ready.persist {
-            // Raft treats the commit index as a hint, which a power cut may lose. But members that restart without the last change need a quorum of the configuration before it, which may be gone for good.
+            // Raft treats the commit index as a hint, which a power cut may lose. But members that restart
+            // without the last change need a quorum of the configuration before it, which may be gone for
+            // good.
             let commit = persist.hard_state.map_or(Index(0), |hard_state| hard_state.commit);
             persist.must_sync |= self.unwritten_change.take_if(|index| *index <= commit).is_some();
             if persist.must_sync {
@@ -325,11 +336,17 @@ impl Node {
         Some(ready)
     }
 
-    /// Returns the entries that may be applied now. A leader applies a membership change, and so responds to its caller, only when a majority has durably recorded that the change is committed.
+    /// Returns the entries that may be applied now. A leader applies a membership change, and so responds to
+    /// its caller, only when a majority has durably recorded that the change is committed.
     ///
-    /// Otherwise the leader could be lost for good while no other member knew of the commit. The others would continue with the members before the change, and might need the lost leader's vote forever.
+    /// Otherwise the leader could be lost for good while no other member knew of the commit. The others would
+    /// continue with the members before the change, and might need the lost leader's vote forever.
     ///
-    /// The proof is an empty entry that is appended after the commit, and is then committed itself. That entry travels with the leader's commit index, and every member, including etcd, writes and syncs both together. The members before the change commit both entries, so a new member that does not run yet delays nothing. A removed member may stop before it responds, so the wait lasts at most an election timeout.
+    /// The proof is an empty entry that is appended after the commit, and is then committed itself. That
+    /// entry travels with the leader's commit index, and every member, including etcd, writes and syncs both
+    /// together. The members before the change commit both entries, so a new member that does not run yet
+    /// delays nothing. A removed member may stop before it responds, so the wait lasts at most an election
+    /// timeout.
     fn confirm(&mut self, mut committed: Vec<Entry>) -> Vec<Entry> {
         let leads = self.raft.leader() == Some(self.id);
         let Some(Unconfirmed { entries, proof, since }) = &mut self.unconfirmed else {

@@ -10,14 +10,19 @@ use raft::{EntryKind, Proposal, Term};
 
 use crate::error::Error;
 
-/// The most shards that a member can have: the id of a request has its shard in 8 bits, and the last number means none.
+/// The most shards that a member can have: the id of a request has its shard in 8 bits, and the last number
+/// means none.
 pub const MAX_SHARDS: usize = 255;
 
-/// Identifies a proposal in the cluster. From high to low, it has the low 16 bits of the proposer's member ID (etcd's IDs begin with them too), a counter of 40 bits that starts at random, and 8 bits for the shard that waits for the result. The random start keeps an entry that an earlier process left in the log from being mistaken for a new request.
+/// Identifies a proposal in the cluster. From high to low, it has the low 16 bits of the proposer's member ID
+/// (etcd's IDs begin with them too), a counter of 40 bits that starts at random, and 8 bits for the shard
+/// that waits for the result. The random start keeps an entry that an earlier process left in the log from
+/// being mistaken for a new request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The mask of the counter. A *count* is a request ID without its shard: the member's 16 bits and the counter.
+/// The mask of the counter. A *count* is a request ID without its shard: the member's 16 bits and the
+/// counter.
 const COUNT: u64 = (1 << 40) - 1;
 
 impl RequestId {
@@ -29,8 +34,8 @@ impl RequestId {
 
     /// The start of a shard's count, made from a random number.
     ///
-    /// `--max-request-bytes` limits requests with their ids, so these must be as long as etcd's: ten bytes as a varint
-    /// if the first of a member's 16 bits is set, else nine.
+    /// `--max-request-bytes` limits requests with their ids, so these must be as long as etcd's: ten bytes as
+    /// a varint if the first of a member's 16 bits is set, else nine.
     pub fn first(random: u64, member: u64) -> u64 {
         (member & 0xffff) << 40 | 1 << 39 | random >> 25
     }
@@ -50,7 +55,8 @@ impl RequestId {
         (self.0 & 0xff) as usize
     }
 
-    /// True if this member may have proposed the request. Another member may have the same 16 bits, but then no client waits here for that ID.
+    /// True if this member may have proposed the request. Another member may have the same 16 bits, but then
+    /// no client waits here for that ID.
     pub fn may_be_of(self, member: u64) -> bool {
         self.0 >> 48 == member & 0xffff
     }
@@ -59,7 +65,8 @@ impl RequestId {
 /// The result of a proposal.
 #[derive(Debug)]
 pub enum ProposalResult {
-    /// The proposal was applied, with the same outcome on every member. The times are known if it was applied here.
+    /// The proposal was applied, with the same outcome on every member. The times are known if it was applied
+    /// here.
     Applied(Result<Reply, Rejection>, Option<Applying>),
     /// The proposal is in no log, or its outcome is unknown to this member.
     Failed(Error),
@@ -76,7 +83,8 @@ pub struct Applying {
     pub took: Duration,
 }
 
-/// Encodes a request of the member itself, for which no client waits. `only_in` binds it to a term, and `caller` is the user whose permissions apply.
+/// Encodes a request of the member itself, for which no client waits. `only_in` binds it to a term, and
+/// `caller` is the user whose permissions apply.
 pub fn internal_proposal(command: &impl Command, only_in: Option<Term>, caller: Caller) -> Proposal {
     let header = RequestHeader { id: 0, username: caller.user, auth_revision: caller.revision };
     let data = raft_request::encode_as(&header, command);

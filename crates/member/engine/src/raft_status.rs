@@ -17,7 +17,8 @@ pub struct Leadership {
     pub leads: bool,
 }
 
-/// Raft's term, leader and indexes, as last published by the threads that run Raft and apply entries. Each number is exact, but two of them may be from different times.
+/// Raft's term, leader and indexes, as last published by the threads that run Raft and apply entries. Each
+/// number is exact, but two of them may be from different times.
 #[derive(Default)]
 pub struct RaftStatus {
     term: AtomicU64,
@@ -104,7 +105,8 @@ impl RaftStatus {
         self.alone.store(alone, Ordering::Release);
     }
 
-    /// True if a linearizable read that has arrived by now needs no round: the only voter has applied all that it has committed.
+    /// True if a linearizable read that has arrived by now needs no round: the only voter has applied all
+    /// that it has committed.
     pub(crate) fn can_read_locally(&self) -> bool {
         let index = self.local_read_index.load(Ordering::Acquire);
         index != 0 && self.applied() >= index

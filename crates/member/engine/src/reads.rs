@@ -1,6 +1,8 @@
 //! The linearizable reads of one shard, and the rounds that they share.
 //!
-//! A round is one ReadIndex request. Any round that starts after a read arrived may confirm that read, however late its result is. So rounds may overlap, and no round is ever canceled: if one has failed or seems lost, another is started in addition.
+//! A round is one ReadIndex request. Any round that starts after a read arrived may confirm that read,
+//! however late its result is. So rounds may overlap, and no round is ever canceled: if one has failed or
+//! seems lost, another is started in addition.
 
 use std::time::Duration;
 
@@ -15,10 +17,12 @@ pub(crate) const REPEAT_AFTER: Duration = Duration::from_millis(500);
 /// The longest delay of a round while more reads arrive.
 const MAX_DEFERRAL: Duration = Duration::from_millis(2);
 
-/// The shortest time between two overlapping rounds. Nearby members respond sooner, and so serve one large round at a time.
+/// The shortest time between two overlapping rounds. Nearby members respond sooner, and so serve one large
+/// round at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
-/// Limits the overlapping rounds to about this number: the gap between two rounds is at least the oldest read's wait divided by it.
+/// Limits the overlapping rounds to about this number: the gap between two rounds is at least the oldest
+/// read's wait divided by it.
 const OVERLAP: u32 = 16;
 
 /// The reads that wait. `R` is the reader; times are of a monotonic clock.
@@ -76,7 +80,9 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
         self.waiting.partition_point(|read| read.round <= round)
     }
 
-    /// True if the round should wait until the thread's other tasks have run: more reads have joined since the last call, so more may follow. Batching pays, since a round that other members confirm costs as much as several reads. A single read is never delayed.
+    /// True if the round should wait until the thread's other tasks have run: more reads have joined since
+    /// the last call, so more may follow. Batching pays, since a round that other members confirm costs as
+    /// much as several reads. A single read is never delayed.
     pub(crate) fn defers_round(&mut self, now: Duration) -> bool {
         let waiting = self.waiting.len() - self.covered_by(self.last);
         let (since, before) = self.deferring.unwrap_or((now, 1));
@@ -106,8 +112,8 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
         self.pause = (self.pause || round == self.last) && self.covered_by(self.last) > 0;
     }
 
-    /// Allows another round if the last one has failed or is as old as `after`, and forgets the reads of clients that have
-    /// disconnected. True if a round is needed.
+    /// Allows another round if the last one has failed or is as old as `after`, and forgets the reads of
+    /// clients that have disconnected. True if a round is needed.
     pub(crate) fn repeat(&mut self, now: Duration, after: Duration) -> bool {
         self.pause = false;
         self.asked.take_if(|asked| now.saturating_sub(*asked) >= after);
@@ -117,7 +123,8 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
 
     /// Ends reads that have waited longer than `limit`. `changed` is the time of the last change of leader.
     ///
-    /// etcd fails a read with `leader changed` at each change, so that its client retries. Here the member retries, with the same guarantees, and returns that error only if there is no result in time.
+    /// etcd fails a read with `leader changed` at each change, so that its client retries. Here the member
+    /// retries, with the same guarantees, and returns that error only if there is no result in time.
     pub(crate) fn expire(&mut self, now: Duration, limit: Duration, changed: Option<Duration>) {
         let late = self.waiting.partition_point(|read| now.saturating_sub(read.since) > limit);
         for Read { since, reader, .. } in self.waiting.drain(..late) {

@@ -1,8 +1,11 @@
 //! A shard: the part of the pipeline that runs on one thread of client connections.
 //!
-//! A connection stays on one thread, and so do the state of its requests, their read round and its watchers, without any lock. One task per shard, the *dispatcher*, exchanges batches of requests and results with the member's other threads. The *hub* has the shard's watchers.
+//! A connection stays on one thread, and so do the state of its requests, their read round and its watchers,
+//! without any lock. One task per shard, the *dispatcher*, exchanges batches of requests and results with the
+//! member's other threads. The *hub* has the shard's watchers.
 
-// The table of waiters is used for every request. Its hasher has no random seed, so its order is the same in every run.
+// The table of waiters is used for every request. Its hasher has no random seed, so its order is the same in
+// every run.
 #![allow(clippy::disallowed_types)]
 
 use std::cell::RefCell;
@@ -34,12 +37,14 @@ const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a request that [ignores the usual one](Waiter::ignores_request_timeout).
 const LONGEST_WAIT: Duration = Duration::from_secs(60 * 60);
 
-/// Replaces [`LONGEST_WAIT`] for a request that was probably lost, as a multiple of the request timeout. The request still waits, since a former leader that resumes may forward it.
+/// Replaces [`LONGEST_WAIT`] for a request that was probably lost, as a multiple of the request timeout. The
+/// request still waits, since a former leader that resumes may forward it.
 const LOST_WAIT: u32 = 4;
 
 type Table<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
-/// The waiting requests of one thread's clients: `A` waits for the result of a proposal, `R` for a read round.
+/// The waiting requests of one thread's clients: `A` waits for the result of a proposal, `R` for a read
+/// round.
 pub struct Shard<A, R> {
     number: usize,
     local: RefCell<Local<A, R>>,
@@ -52,7 +57,8 @@ struct Local<A, R> {
     /// Requests that wait for a leader, and their approximate size.
     postponed: Vec<RequestId>,
     postponed_bytes: usize,
-    /// Requests that were sent before this time were probably lost: their leader is gone, or a later request is applied.
+    /// Requests that were sent before this time were probably lost: their leader is gone, or a later request
+    /// is applied.
     lost_before: Duration,
     reads: Reads<R>,
     hub: Hub,
@@ -62,7 +68,8 @@ struct Local<A, R> {
     dispatcher: Option<Waker>,
     /// True if the dispatcher was woken for new requests, and has not posted them yet.
     scheduled: bool,
-    /// True if this thread has stopped running Raft to serve its own clients while inputs were left, and must continue soon.
+    /// True if this thread has stopped running Raft to serve its own clients while inputs were left, and must
+    /// continue soon.
     unfinished: bool,
     stopping: bool,
     /// When the shard last searched for requests that have timed out.
@@ -105,9 +112,9 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Self { number, local: RefCell::new(local) }
     }
 
-    /// Runs the dispatcher: takes the mail, and posts new requests. `mail` is empty before and after it; `waker` is
-    /// woken when there is more to do. True if [`Shard::begin_turn`] is due once all ready tasks and sockets of this
-    /// thread were served: a read round waits for more reads, or a stream reads history.
+    /// Runs the dispatcher: takes the mail, and posts new requests. `mail` is empty before and after it;
+    /// `waker` is woken when there is more to do. True if [`Shard::begin_turn`] is due once all ready tasks
+    /// and sockets of this thread were served: a read round waits for more reads, or a stream reads history.
     pub fn poll<H: Host>(&self, host: &H, mail: &mut Mail, waker: &Waker) -> bool {
         assert!(
             mail.is_empty(),
@@ -130,8 +137,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         false
     }
 
-    /// Lets the next stream that is behind read one step of history. To be called before [`Shard::poll`], if all tasks
-    /// and sockets of this thread that were ready at the last call have been served.
+    /// Lets the next stream that is behind read one step of history. To be called before [`Shard::poll`], if
+    /// all tasks and sockets of this thread that were ready at the last call have been served.
     pub fn begin_turn(&self) {
         let local = &mut *self.local.borrow_mut();
         if let Some(stream) = local.history_turns.permit()
@@ -141,7 +148,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Sends the bursts of progress notifications that follow a progress request. Call this after [`Shard::poll`], and again after the time that it returns.
+    /// Sends the bursts of progress notifications that follow a progress request. Call this after
+    /// [`Shard::poll`], and again after the time that it returns.
     pub fn send_bursts<H: Host>(&self, host: &H) -> Option<Duration> {
         let local = &mut *self.local.borrow_mut();
         let now = local.hub.has_bursts().then(|| host.now())?;
@@ -150,7 +158,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Some(next?.saturating_sub(now))
     }
 
-    /// The time at which [`Shard::poll`] must be called for the next read round, unless the last one ends before.
+    /// The time at which [`Shard::poll`] must be called for the next read round, unless the last one ends
+    /// before.
     pub fn next_round(&self) -> Option<Duration> {
         self.local.borrow().reads.due().filter(|due| !due.is_zero())
     }
@@ -181,7 +190,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
         local.wake_streams();
         if std::mem::take(&mut mail.stopping) {
-            // Streams end. Requests are served as long as connections admit them, since no client repeats a failed write.
+            // Streams end. Requests are served as long as connections admit them, since no client repeats a
+            // failed write.
             local.stopping = true;
             for (_, waker) in local.stream_wakers.drain() {
                 waker.wake();
@@ -189,7 +199,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Posts the new requests of this thread and runs Raft. Returns false if there was nothing to do. `defers_round` caches, for one poll, whether the read round is delayed.
+    /// Posts the new requests of this thread and runs Raft. Returns false if there was nothing to do.
+    /// `defers_round` caches, for one poll, whether the read round is delayed.
     fn flush<H: Host>(&self, host: &H, defers_round: &mut Option<bool>) -> bool {
         {
             let local = &mut *self.local.borrow_mut();
@@ -204,7 +215,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         true
     }
 
-    /// Submits the new proposals to the inbox, with a read round if one is due. Returns false if there was neither.
+    /// Submits the new proposals to the inbox, with a read round if one is due. Returns false if there was
+    /// neither.
     fn post<H: Host>(&self, host: &H, local: &mut Local<A, R>, defers_round: &mut Option<bool>) -> bool {
         let engine = host.engine();
         let mut round = None;
@@ -238,8 +250,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         local.waiters.is_empty() && local.reads.is_empty() && local.counts.streams == 0
     }
 
-    /// To be called several times a second unless the shard is idle: repeats lost read rounds, sends progress to watchers,
-    /// and ends requests that have waited for `limit`.
+    /// To be called several times a second unless the shard is idle: repeats lost read rounds, sends progress
+    /// to watchers, and ends requests that have waited for `limit`.
     pub fn sweep<H: Host>(&self, host: &H, limit: Duration) {
         let now = host.now();
         let local = &mut *self.local.borrow_mut();
@@ -249,7 +261,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             None => (Duration::MAX, LOST_WAIT * limit),
         };
         let checks_timeouts = now.saturating_sub(local.swept) >= TIMEOUT_CHECK_INTERVAL;
-        // Timeouts come before the retry of postponed requests. Until then they are in no log, so their clients can learn that they had no effect.
+        // Timeouts come before the retry of postponed requests. Until then they are in no log, so their
+        // clients can learn that they had no effect.
         if checks_timeouts {
             local.swept = now;
             local.expire_requests(host, now, limit, longest_wait);
@@ -329,8 +342,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Returns the next frame of a stream. If there is none yet, wakes `context` when there is one. None once the
-    /// member stops.
+    /// Returns the next frame of a stream. If there is none yet, wakes `context` when there is one. None once
+    /// the member stops.
     pub fn poll_stream<H: Host>(
         &self,
         host: &H,
@@ -445,8 +458,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Local<A, R> {
         }
     }
 
-    /// Proposes postponed requests again, unless their callers have gone. Repeats the read round if it has failed or is as old as
-    /// `repeat_after`.
+    /// Proposes postponed requests again, unless their callers have gone. Repeats the read round if it has
+    /// failed or is as old as `repeat_after`.
     fn retry(&mut self, now: Duration, leader_changed: bool, repeat_after: Duration) {
         let again = self.reads.repeat(now, repeat_after);
         // Planted: proposed-twice.

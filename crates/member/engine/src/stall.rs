@@ -1,12 +1,16 @@
-//! Maps the time that a member has waited for a disk or a thread to the member's reactions. All thresholds are applied in [`Waits::consequences`].
+//! Maps the time that a member has waited for a disk or a thread to the member's reactions. All thresholds
+//! are applied in [`Waits::consequences`].
 
-/// Election timeouts after which a blocked leader offers the leadership to the others. Blocked followers decline after one timeout, so the leadership moves only to a member that is not blocked.
+/// Election timeouts after which a blocked leader offers the leadership to the others. Blocked followers
+/// decline after one timeout, so the leadership moves only to a member that is not blocked.
 const LEADER_STALL: u64 = 3;
 
 /// Election timeouts after which a disk counts as hanging. Requests time out at about this point.
 const DISK_STALL: u64 = 5;
 
-/// Election timeouts after which a blocked member refuses requests, if no disk is known to be the cause. This is long because a very large request blocks all members alike, and their clients would gain nothing by moving.
+/// Election timeouts after which a blocked member refuses requests, if no disk is known to be the cause. This
+/// is long because a very large request blocks all members alike, and their clients would gain nothing by
+/// moving.
 const OTHER_STALL: u64 = 30;
 
 /// The ticks for which each wait of a member has lasted.
@@ -35,7 +39,8 @@ pub struct Stall {
     pub pauses_leases: bool,
     /// No checkpoints of leases are proposed, since they would pile up in the log.
     pub skips_checkpoints: bool,
-    /// The WAL's disk is reported as hanging, and `/readyz` fails. A leader hands over to a member with a faster disk.
+    /// The WAL's disk is reported as hanging, and `/readyz` fails. A leader hands over to a member with a
+    /// faster disk.
     pub wal_hangs: bool,
     /// The database's disk is reported as hanging.
     pub database_hangs: bool,
@@ -54,11 +59,14 @@ impl Waits {
         let blocked = self.apply.max(self.shard);
         let wal_hangs = lasts(self.wal, 1);
         let database_hangs = lasts(self.database, DISK_STALL);
-        // With a hanging database, lease renewals would stop once the write buffer is full. An unreachable leader would get no forwarded renewals. And wrong data would spread, since snapshots come from the leader.
+        // With a hanging database, lease renewals would stop once the write buffer is full. An unreachable
+        // leader would get no forwarded renewals. And wrong data would spread, since snapshots come from the
+        // leader.
         let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.differs_from_majority;
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
-            // Pause after half an election timeout. Even the shortest lease outlasts that, plus the part of the pause that the lease clock still counts.
+            // Pause after half an election timeout. Even the shortest lease outlasts that, plus the part of
+            // the pause that the lease clock still counts.
             pauses_leases: blocked > 1 && lasts(blocked.saturating_mul(2), 1),
             skips_checkpoints: self.apply > 1,
             wal_hangs,

@@ -8,15 +8,18 @@ pub trait Waiter<T> {
     /// True if the client has disconnected.
     fn is_cancelled(&self) -> bool;
 
-    /// True if the caller has gone, although a task may still wait for the result. A proposal that is in no log is then dropped.
+    /// True if the caller has gone, although a task may still wait for the result. A proposal that is in no
+    /// log is then dropped.
     fn is_abandoned(&self) -> bool {
         self.is_cancelled()
     }
 
-    /// Reports that the proposal was probably lost with a leader. Called only for a waiter that ignores the request timeout, and so keeps waiting.
+    /// Reports that the proposal was probably lost with a leader. Called only for a waiter that ignores the
+    /// request timeout, and so keeps waiting.
     fn report_lost(&self) {}
 
-    /// True if the result matters however late it is, because the request must be undone if its client has left by then.
+    /// True if the result matters however late it is, because the request must be undone if its client has
+    /// left by then.
     fn ignores_request_timeout(&self) -> bool {
         false
     }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Of three members, the last got its vote a moment ago, and the leader is lost for good. If the other two lose their
-/// power as well, they must start with that vote: without it they would need the leader's.
+/// Of three members, the last got its vote a moment ago, and the leader is lost for good. If the other two
+/// lose their power as well, they must start with that vote: without it they would need the leader's.
 #[test]
 fn the_commit_index_of_a_configuration_is_synced() {
     let mut node = member(2);
@@ -34,8 +34,8 @@ fn old_changes_do_not_change_the_configuration_of_a_snapshot() {
     assert_eq!(node.raft().conf_state(), &conf_state);
 }
 
-/// There is one configuration change at a time. If the leader dropped another one, a follower's client would hear
-/// nothing of it, so it waits. Other proposals in the same message do not.
+/// There is one configuration change at a time. If the leader dropped another one, a follower's client would
+/// hear nothing of it, so it waits. Other proposals in the same message do not.
 #[test]
 fn a_change_of_the_configuration_waits_for_the_one_before_it() {
     let mut node = member(1);

@@ -6,14 +6,16 @@ use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName};
 use service::Credentials;
 
-/// The name in a client's certificate, which the handshake has verified. The gateway puts it among the extensions of the client's requests. It identifies a user only with `--client-cert-auth`.
+/// The name in a client's certificate, which the handshake has verified. The gateway puts it among the
+/// extensions of the client's requests. It identifies a user only with `--client-cert-auth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
     /// The subject's common name; empty if it has none.
     pub common_name: String,
 }
 
-/// The client's address. The listener puts it among the extensions of the client's requests, except on a Unix socket.
+/// The client's address. The listener puts it among the extensions of the client's requests, except on a Unix
+/// socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientAddress(pub SocketAddr);
 

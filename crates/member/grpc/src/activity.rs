@@ -1,6 +1,8 @@
 //! What has been slow in this process during the last hour, for `cairn slow`.
 //!
-//! Each thread records its slow, large, frequent and failed calls in a [`Journal`]. Every five seconds, the journals and the measurements of the machine are merged into one *slice*, which is kept in its encoded form. [`api::slowness`] derives the causes from the slices.
+//! Each thread records its slow, large, frequent and failed calls in a [`Journal`]. Every five seconds, the
+//! journals and the measurements of the machine are merged into one *slice*, which is kept in its encoded
+//! form. [`api::slowness`] derives the causes from the slices.
 
 mod journal;
 mod stages;
@@ -25,7 +27,8 @@ const SLOWEST_PER_SLICE: usize = 10;
 /// The most bytes of all slices. An hour fits, unless it is full of slow requests with long keys.
 const MAX_BYTES: usize = 2 << 20;
 
-/// The most watches that are visited to find the one that is furthest behind, for a client that does not read its responses.
+/// The most watches that are visited to find the one that is furthest behind, for a client that does not read
+/// its responses.
 const VISITED_WATCHES: usize = 1_000;
 
 /// The slices of a process.
@@ -73,11 +76,13 @@ impl History {
         }
     }
 
-    /// The measurements and the slowest requests of this process, without their causes. Do not call it on a shard.
+    /// The measurements and the slowest requests of this process, without their causes. Do not call it on a
+    /// shard.
     pub(crate) fn report(&self, member: &Member, load: &Load, request: &SlowRequest) -> SlowResponse {
         self.update(member, load);
         let period = Duration::from_secs(if request.seconds == 0 { 60 } else { request.seconds.into() });
-        // The slices are copied, so that the task that completes slices does not wait for the lock during the decoding.
+        // The slices are copied, so that the task that completes slices does not wait for the lock during the
+        // decoding.
         let (current, past) = {
             let slices = self.0.lock();
             let aged = slices.past.iter().rev().map(|(end, slice)| (slices.measured - *end, slice.clone()));
@@ -116,7 +121,8 @@ impl History {
     }
 }
 
-/// Marks the connections whose clients do not read their responses. Returns a group for each of the connections that have not read for the longest time.
+/// Marks the connections whose clients do not read their responses. Returns a group for each of the
+/// connections that have not read for the longest time.
 fn find_unread(member: &Member) -> Vec<RequestGroup> {
     let unread = member.memory().budget().take_unread().into_iter();
     let mut unread =

@@ -1,4 +1,5 @@
-//! The facts about a call that follow from its metadata and its connection. They are computed once, and shared by all calls with the same metadata on one connection.
+//! The facts about a call that follow from its metadata and its connection. They are computed once, and
+//! shared by all calls with the same metadata on one connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,7 +33,10 @@ pub(crate) struct Caller {
     /// Whether the client compresses its requests, and accepts such responses.
     pub(crate) wants_gzip: bool,
     pub(crate) wants_previews: bool,
-    /// Whether a long response whose read fails midway is completed with padding. etcd's Go client needs that: it ignores the status after an incomplete message, but discards a complete message if its unary call fails. Other clients get no padding, since they may deliver a message before they read the status.
+    /// Whether a long response whose read fails midway is completed with padding. etcd's Go client needs
+    /// that: it ignores the status after an incomplete message, but discards a complete message if its unary
+    /// call fails. Other clients get no padding, since they may deliver a message before they read the
+    /// status.
     pub(crate) wants_padding: bool,
     pub(crate) wants_kept_history: bool,
     pub(crate) wants_confirmation: bool,
@@ -76,7 +80,8 @@ impl Caller {
             listed,
             is_identified: AtomicBool::new(false),
             is_inspection: method.service() == Method::Slow.service(),
-            // The user agent alone does not prove etcd's Go client: a proxy written in Go has it too, and the JSON gateway passes on any user agent.
+            // The user agent alone does not prove etcd's Go client: a proxy written in Go has it too, and the
+            // JSON gateway passes on any user agent.
             wants_padding: headers.get(USER_AGENT).is_some_and(is_go)
                 && headers.contains_key("client-api-version")
                 && !headers.contains_key("grpcgateway-accept"),
@@ -101,7 +106,8 @@ impl Caller {
         }
     }
 
-    /// Shows `user` for this connection in `cairn clients`, unless it is empty. The credentials always mean the same user, so this is done only once.
+    /// Shows `user` for this connection in `cairn clients`, unless it is empty. The credentials always mean
+    /// the same user, so this is done only once.
     pub(crate) fn identify(&self, user: &str) {
         if !user.is_empty()
             && !self.is_identified.swap(true, Ordering::Relaxed)

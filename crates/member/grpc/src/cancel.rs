@@ -1,11 +1,13 @@
 //! Lets a call continue after the client has canceled it, if `service` has marked it as one that must finish.
 //!
-//! An entry stays in the log when its call is canceled, so a long write keeps its turn and its memory until it is applied. Otherwise
-//! clients with short deadlines could fill the log. A write that is in no log yet is dropped ([`service::CallerLink`]).
+//! An entry stays in the log when its call is canceled, so a long write keeps its turn and its memory until
+//! it is applied. Otherwise clients with short deadlines could fill the log. A write that is in no log yet is
+//! dropped ([`service::CallerLink`]).
 
 use futures_util::future::BoxFuture;
 
-/// Runs `work`. If this future is dropped while `must_finish` returns true, the work continues in a task of its own.
+/// Runs `work`. If this future is dropped while `must_finish` returns true, the work continues in a task of
+/// its own.
 pub(crate) async fn to_the_end<T: Send + 'static>(
     work: BoxFuture<'static, T>,
     must_finish: impl Fn() -> bool,

@@ -12,7 +12,8 @@ use tonic::Status;
 
 use crate::status;
 
-/// The header of a membership response. As in etcd, it has no revision, because members are not part of the key space.
+/// The header of a membership response. As in etcd, it has no revision, because members are not part of the
+/// key space.
 fn header(member: &Member) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: 0, ..member.header(0) })
 }

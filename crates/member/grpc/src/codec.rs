@@ -1,4 +1,5 @@
-//! Protobuf that is written by hand. A record is stored as an encoded `mvccpb.KeyValue`, so a list is sent without decoding it.
+//! Protobuf that is written by hand. A record is stored as an encoded `mvccpb.KeyValue`, so a list is sent
+//! without decoding it.
 
 use bytes::BufMut;
 
@@ -7,7 +8,8 @@ pub(crate) fn varint_length(value: u64) -> usize {
     prost::encoding::encoded_len_varint(value)
 }
 
-/// The encoded length of a length-delimited field with `length` bytes of content. The field number must be below 16.
+/// The encoded length of a length-delimited field with `length` bytes of content. The field number must be
+/// below 16.
 pub(crate) fn delimited_length(length: usize) -> usize {
     1 + varint_length(length as u64) + length
 }

@@ -1,6 +1,8 @@
 //! Compresses the responses of a call with gzip.
 //!
-//! A gRPC message begins with its compressed length, but a long message is never in memory as a whole. So it is compressed twice: the first pass, over its preview, only counts the bytes. Blocks are compressed independently, so that both passes give the same bytes and a stream need not keep a compressor.
+//! A gRPC message begins with its compressed length, but a long message is never in memory as a whole. So it
+//! is compressed twice: the first pass, over its preview, only counts the bytes. Blocks are compressed
+//! independently, so that both passes give the same bytes and a stream need not keep a compressor.
 
 use std::cell::RefCell;
 
@@ -79,7 +81,8 @@ pub(crate) fn body(body: Body, flow: Flow) -> Body {
 struct Compressor {
     body: Body,
     flow: Flow,
-    /// The unread rest of the body's last frame. Each compressed piece holds a reference to it, which keeps its memory reserved.
+    /// The unread rest of the body's last frame. Each compressed piece holds a reference to it, which keeps
+    /// its memory reserved.
     source: Bytes,
     /// The bytes of the current message that are not compressed yet. `sum` is the checksum of those that are.
     left: usize,
@@ -147,7 +150,8 @@ impl Compressor {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             if self.source.is_empty() {
-                // The old frame is dropped first, because even an empty slice holds its reservation, for which the body might be waiting.
+                // The old frame is dropped first, because even an empty slice holds its reservation, for
+                // which the body might be waiting.
                 self.source = Bytes::new();
                 let frame = self.body.frame().await.ok_or_else(|| Status::ok(""))??;
                 self.source = frame.into_data().map_err(|trailers| {

@@ -1,4 +1,5 @@
-//! The responses of the Election service that contain a leader's value. A long response keeps its memory reserved until it is written.
+//! The responses of the Election service that contain a leader's value. A long response keeps its memory
+//! reserved until it is written.
 
 use std::sync::Arc;
 

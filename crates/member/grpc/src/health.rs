@@ -1,6 +1,9 @@
 //! gRPC's standard health service, for probes of containers and load balancers.
 //!
-//! As in etcd, there is only the empty service name, which stands for the whole server. Its status is normally `SERVING`. It is `NOT_SERVING` while the member refuses requests for keys. With the feature gate `StopGRPCServiceOnDefrag`, it is also `NOT_SERVING` during a defragmentation, although Cairn serves requests then. The status does not depend on a leader; `/health` checks that.
+//! As in etcd, there is only the empty service name, which stands for the whole server. Its status is
+//! normally `SERVING`. It is `NOT_SERVING` while the member refuses requests for keys. With the feature gate
+//! `StopGRPCServiceOnDefrag`, it is also `NOT_SERVING` during a defragmentation, although Cairn serves
+//! requests then. The status does not depend on a leader; `/health` checks that.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;

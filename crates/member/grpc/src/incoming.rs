@@ -1,6 +1,9 @@
-//! Reads the messages of a gRPC request, and reserves memory for a long one before it is received or inflated.
+//! Reads the messages of a gRPC request, and reserves memory for a long one before it is received or
+//! inflated.
 //!
-//! A gRPC message begins with its length, so its memory can be reserved before it is read. While a request waits for memory, [`transport::wait_for_memory`] decides how much of its body is read. A compressed message has its inflated length at its end, and stays compressed while it waits for that memory.
+//! A gRPC message begins with its length, so its memory can be reserved before it is read. While a request
+//! waits for memory, [`transport::wait_for_memory`] decides how much of its body is read. A compressed
+//! message has its inflated length at its end, and stays compressed while it waits for that memory.
 
 use std::io;
 use std::pin::Pin;
@@ -29,7 +32,8 @@ const SHORT: usize = 4 << 10;
 /// The copies of a request that exist at a time: as received, as an entry, and in the buffer of the WAL.
 const COPIES: usize = 3;
 
-/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory. A factor of two would be too small, because a permit that only doubles does not wait for its turn.
+/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory. A
+/// factor of two would be too small, because a permit that only doubles does not wait for its turn.
 const GROWTH: usize = 4;
 
 /// Inflating this many bytes costs about as much as visiting one key.
@@ -147,7 +151,8 @@ impl Requests {
         Ok((message, admitted))
     }
 
-    /// Reserves the memory of a stream, and reads its requests as they arrive. Lease renewals get priority, so that watch streams cannot crowd them out.
+    /// Reserves the memory of a stream, and reads its requests as they arrive. Lease renewals get priority,
+    /// so that watch streams cannot crowd them out.
     pub(crate) fn into_stream(
         self,
         member: &Member,
@@ -185,7 +190,8 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Requests<B> {
         Ok(Requests { body, data: Bytes::new(), is_gzip, limit, upload: None })
     }
 
-    /// Reads the next message of a stream. The message is copied, because a watcher that keeps a slice of it would pin the connection's buffer for days.
+    /// Reads the next message of a stream. The message is copied, because a watcher that keeps a slice of it
+    /// would pin the connection's buffer for days.
     async fn next(&mut self, memory: &mut Memory<'_>) -> Result<Option<Bytes>, Status> {
         let Some(Prefix { is_compressed, length }) = self.prefix().await? else { return Ok(None) };
         memory.fit(length, 0).await?;
@@ -295,12 +301,14 @@ fn stream_buffer(member: &Member, connection: &Connection) -> StreamBuffer {
     StreamBuffer::new(member.memory().budget(), Some(connection))
 }
 
-/// Whether a request may block for days. Its memory is then reserved like that of a stream, so that it delays no other request.
+/// Whether a request may block for days. Its memory is then reserved like that of a stream, so that it delays
+/// no other request.
 fn may_block_long(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-/// Holds the memory of a long request. Only writes also store the reservation in `call`, because a stream would keep it there until the stream closes.
+/// Holds the memory of a long request. Only writes also store the reservation in `call`, because a stream
+/// would keep it there until the stream closes.
 fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
     if matches!(call.method, Method::Put | Method::DeleteRange | Method::Txn) {
         call.memory.clone_from(&memory);
@@ -347,7 +355,8 @@ mod tests {
         [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat()
     }
 
-    /// Reads a stream in frames of `size` bytes. Returns the lengths of its messages, its status and its reservation.
+    /// Reads a stream in frames of `size` bytes. Returns the lengths of its messages, its status and its
+    /// reservation.
     fn read(stream: &[u8], size: usize) -> (Vec<usize>, Code, usize) {
         let budget = Budget::new(Mode::Enforce, None, 1);
         let mut memory = Memory::Buffer(StreamBuffer::new(&budget, None));

@@ -1,8 +1,14 @@
-//! The Inspect service: Cairn's own RPCs behind `cairn status`, `du`, `history`, `log`, `top` and the console.
+//! The Inspect service: Cairn's own RPCs behind `cairn status`, `du`, `history`, `log`, `top` and the
+//! console.
 //!
-//! Keys are read from snapshots of the index, on threads that serve no connections. A call that needs more than a lookup responds in parts, so that its memory is bounded.
+//! Keys are read from snapshots of the index, on threads that serve no connections. A call that needs more
+//! than a lookup responds in parts, so that its memory is bounded.
 //!
-//! The service keeps no data of its own. Each node of the index has the counts and the sizes of the versions below it, so the size of any prefix is one lookup, and unchanged nodes can be skipped. Long responses come in parts of a mebibyte. Nothing is held between two parts, so a slow client delays no compaction, but may get an error if a compaction overtakes it. There is no RPC for `cairn undo`, which uses ordinary transactions that compare revisions.
+//! The service keeps no data of its own. Each node of the index has the counts and the sizes of the versions
+//! below it, so the size of any prefix is one lookup, and unchanged nodes can be skipped. Long responses come
+//! in parts of a mebibyte. Nothing is held between two parts, so a slow client delays no compaction, but may
+//! get an error if a compaction overtakes it. There is no RPC for `cairn undo`, which uses ordinary
+//! transactions that compare revisions.
 
 mod authors;
 mod browse;
@@ -62,7 +68,8 @@ const MAX_LIMIT: usize = 10_000;
 /// The most bytes of records in one response.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The cost that each read is charged, in keys. It is fixed, because the size of a response limits what these reads visit.
+/// The cost that each read is charged, in keys. It is fixed, because the size of a response limits what these
+/// reads visit.
 const KEYS_PER_TURN: usize = 50_000;
 
 /// The flow of a call in the budget.

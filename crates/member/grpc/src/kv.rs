@@ -1,4 +1,5 @@
-//! Writes the responses of the KV service from stored records: short ones in one piece, and others as a [`LongResponse`].
+//! Writes the responses of the KV service from stored records: short ones in one piece, and others as a
+//! [`LongResponse`].
 
 use std::sync::Arc;
 
@@ -60,7 +61,8 @@ pub(crate) async fn range(
     output
 }
 
-/// Builds a response that reads its records while it is sent. If the reading lasts long, it is logged as a slow range.
+/// Builds a response that reads its records while it is sent. If the reading lasts long, it is logged as a
+/// slow range.
 async fn long_range(
     member: &Arc<Member>,
     call: &Call,
@@ -101,7 +103,8 @@ pub(crate) async fn respond(
     };
     let outline = with_header(long.outline, header).map_err(status::of)?;
     let sections = Sections::of(&LongBody { outline, lists: long.lists });
-    // The flow is marked as started, so that the budget does not refuse the response to a write that has already taken effect.
+    // The flow is marked as started, so that the budget does not refuse the response to a write that has
+    // already taken effect.
     let flow = Flow::of(&**member, call, b"").started();
     let response = Box::pin(LongResponse::admit(sections, flow, permit)).await?;
     Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))

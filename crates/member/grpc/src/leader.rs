@@ -1,10 +1,13 @@
 //! Calls that require a leader, by `hasleader` in their metadata.
 //!
-//! For one election timeout after the loss of a leader, such a call waits for the election, since the other members have no
-//! leader either. After that it is refused at once, so that its client turns to another member. An open stream ends only
-//! after three election timeouts without a leader, since opening all streams again costs more than a short election.
+//! For one election timeout after the loss of a leader, such a call waits for the election, since the other
+//! members have no leader either. After that it is refused at once, so that its client turns to another
+//! member. An open stream ends only after three election timeouts without a leader, since opening all streams
+//! again costs more than a short election.
 //!
-//! A member whose disk hangs is *stalled* ([`controllers::leadership::LeaderState::is_stalled`]). It still receives its leader's messages, but delivers no events. So it counts as having no leader, except for lease renewals: see [`refusal_while_stalled`].
+//! A member whose disk hangs is *stalled* ([`controllers::leadership::LeaderState::is_stalled`]). It still
+//! receives its leader's messages, but delivers no events. So it counts as having no leader, except for lease
+//! renewals: see [`refusal_while_stalled`].
 
 use std::sync::Arc;
 
@@ -29,10 +32,13 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
     headers.get(HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// The error for a call that requires a leader while the member is stalled, or `None` if it is served even then. `method` is
-/// `None` for a service that etcd's API does not list.
+/// The error for a call that requires a leader while the member is stalled, or `None` if it is served even
+/// then. `method` is `None` for a service that etcd's API does not list.
 ///
-/// A lease renewal is served, because the leader handles it without this member's disk. With authentication, however, a stalled member cannot check the permission, so the client must move to another member. The error is then a timeout, because Go's client abandons its leases after `no leader`. A replica is stalled only while it has no leader, so it serves no renewals then.
+/// A lease renewal is served, because the leader handles it without this member's disk. With authentication,
+/// however, a stalled member cannot check the permission, so the client must move to another member. The
+/// error is then a timeout, because Go's client abandons its leases after `no leader`. A replica is stalled
+/// only while it has no leader, so it serves no renewals then.
 pub(crate) fn refusal_while_stalled(member: &Member, method: Option<Method>) -> Option<Etcd> {
     if method != Some(Method::LeaseKeepAlive) || member.replication.is_replica() {
         return Some(Etcd::NoLeader);
@@ -86,7 +92,8 @@ impl LeaderWatch {
             loop {
                 member.leadership.wait_for_stalled(true).await;
                 self.stalled.send_replace(());
-                // The signal is repeated while the stall lasts, because a stream that was being opened may subscribe just after it.
+                // The signal is repeated while the stall lasts, because a stream that was being opened may
+                // subscribe just after it.
                 let _ = tokio::time::timeout(limit, member.leadership.wait_for_stalled(false)).await;
             }
         };
@@ -97,7 +104,8 @@ impl LeaderWatch {
         }
     }
 
-    /// Ends a response with `no leader` when there is none for too long, and with `while_stalled` when the member is stalled.
+    /// Ends a response with `no leader` when there is none for too long, and with `while_stalled` when the
+    /// member is stalled.
     pub(crate) fn bind(&self, response: Response<Body>, while_stalled: Option<Etcd>) -> Response<Body> {
         let mut lost = self.lost.subscribe();
         let mut stalled = self.stalled.subscribe();

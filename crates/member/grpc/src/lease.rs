@@ -1,4 +1,5 @@
-//! The Lease service's responses with lists, and the LeaseKeepAlive stream, which counts its messages and closes when the member stops.
+//! The Lease service's responses with lists, and the LeaseKeepAlive stream, which counts its messages and
+//! closes when the member stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -78,7 +79,8 @@ fn with_expiries(
     })
 }
 
-/// The error at a stop. It differs from etcd's on purpose: etcd's Go client retries a `KeepAliveOnce` only after a message that is not exactly one of etcd's errors.
+/// The error at a stop. It differs from etcd's on purpose: etcd's Go client retries a `KeepAliveOnce` only
+/// after a message that is not exactly one of etcd's errors.
 const STOPPED: &str = "etcdserver: server stopped; repeat the renewal";
 
 /// A stream of responses that ends with an error when the member stops.

@@ -1,18 +1,31 @@
-//! The transport of the etcd v3 API: it decodes a request, calls its function in `service`, and encodes the response.
+//! The transport of the etcd v3 API: it decodes a request, calls its function in `service`, and encodes the
+//! response.
 //!
-//! [`Services`] serves the gRPC requests of a connection, and the messages of the JSON gateway. `rpcs` has one line for each RPC. The rules of a request are in `service`. The RPCs that operate one member (`cluster`, `maintenance`, `inspect`) call `server`.
+//! [`Services`] serves the gRPC requests of a connection, and the messages of the JSON gateway. `rpcs` has
+//! one line for each RPC. The rules of a request are in `service`. The RPCs that operate one member
+//! (`cluster`, `maintenance`, `inspect`) call `server`.
 //!
 //! # Terms
 //!
 //! - A *call* is one RPC, from its request to its last response.
-//! - A *process* is a member, or a *replica*, which copies the cluster's data from its *source* and serves clients without voting. A *standby* is a replica that is kept for a failover.
-//! - A *shard* is a single-threaded runtime that serves some of the connections. Long work must leave it, or pause regularly.
-//! - The *budget* (crate `admission`) limits the memory and the threads that calls occupy. A *permit* is a reservation in it, and a *turn* is a permit to run on a worker thread. A call's *flow* identifies its client there, so that clients are served fairly. Each connection has a small *allowance*, which it may use without waiting.
-//! - The cost of work is measured in *keys*: one key is the time that visiting one key of the index needs. To *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
-//! - A *record* of the store is an encoded `KeyValue`. A long response reads its records in *parts*, and hands them to HTTP/2 in *pieces*.
-//! - A *preview* is a first copy of a long response. A consumer that must know a length in advance (gzip, or the JSON gateway) measures the preview, and then converts the second copy.
+//! - A *process* is a member, or a *replica*, which copies the cluster's data from its *source* and serves
+//!   clients without voting. A *standby* is a replica that is kept for a failover.
+//! - A *shard* is a single-threaded runtime that serves some of the connections. Long work must leave it, or
+//!   pause regularly.
+//! - The *budget* (crate `admission`) limits the memory and the threads that calls occupy. A *permit* is a
+//!   reservation in it, and a *turn* is a permit to run on a worker thread. A call's *flow* identifies its
+//!   client there, so that clients are served fairly. Each connection has a small *allowance*, which it may
+//!   use without waiting.
+//! - The cost of work is measured in *keys*: one key is the time that visiting one key of the index needs. To
+//!   *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
+//! - A *record* of the store is an encoded `KeyValue`. A long response reads its records in *parts*, and
+//!   hands them to HTTP/2 in *pieces*.
+//! - A *preview* is a first copy of a long response. A consumer that must know a length in advance (gzip, or
+//!   the JSON gateway) measures the preview, and then converts the second copy.
 //! - A *read round* is one ReadIndex request to Raft.
-//! - A *folder* is a key prefix that ends with a separator. A *tenant* is a prefix with its own quota. A client's *floor* is the revision up to which history counts as compacted for it, although the store may keep more.
+//! - A *folder* is a key prefix that ends with a separator. A *tenant* is a prefix with its own quota. A
+//!   client's *floor* is the revision up to which history counts as compacted for it, although the store may
+//!   keep more.
 //! - A *problem* is a named condition that `cairn status` reports, with the operator's next step.
 //!
 //! # Modules

@@ -1,10 +1,20 @@
-//! Counts the load for `cairn top`: calls by the folder of their keys, by client, by user, by method and by key. It also keeps the rates of the last hour.
+//! Counts the load for `cairn top`: calls by the folder of their keys, by client, by user, by method and by
+//! key. It also keeps the rates of the last hour.
 //!
-//! **Problem.** There may be millions of clients and folders. Every call must be counted, in bounded memory and without delaying the call.
+//! **Problem.** There may be millions of clients and folders. Every call must be counted, in bounded memory
+//! and without delaying the call.
 //!
-//! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup per call. An *entry* of that table is one combination of four names: folder, client, user and method. When a table is full, or a report is requested, its entries are summed by each of the four names. These sums ([`heaviest`]) keep only the names with the most calls, in fixed memory, and know the bound of their error. They restart with every *slice* of five seconds, so that old load hides nothing, and a report covers the last five to ten seconds. Single keys are too many for the table, so each thread keeps its own heaviest keys, which are merged for a report.
+//! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup per call. An *entry* of
+//! that table is one combination of four names: folder, client, user and method. When a table is full, or a
+//! report is requested, its entries are summed by each of the four names. These sums ([`heaviest`]) keep only
+//! the names with the most calls, in fixed memory, and know the bound of their error. They restart with every
+//! *slice* of five seconds, so that old load hides nothing, and a report covers the last five to ten seconds.
+//! Single keys are too many for the table, so each thread keeps its own heaviest keys, which are merged for a
+//! report.
 //!
-//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder of its keys, so a prefix that is not a folder must be *tracked*: from the first report for that prefix on, its keys are also counted in a second entry, whose [`Scope`] names the prefix.
+//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder
+//! of its keys, so a prefix that is not a folder must be *tracked*: from the first report for that prefix on,
+//! its keys are also counted in a second entry, whose [`Scope`] names the prefix.
 //!
 //! | module | contents |
 //! |---|---|
@@ -37,7 +47,8 @@ use names::{Scope, Unpacked};
 
 use crate::activity::Journal;
 
-/// A table with a fast hash function, since every call looks up its names. Each has a few thousand rows at most.
+/// A table with a fast hash function, since every call looks up its names. Each has a few thousand rows at
+/// most.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// The length of a slice, after which the counting restarts.
@@ -70,14 +81,16 @@ pub(crate) struct Counts {
     pub(crate) bytes: u64,
     /// The reads, writes and lists of calls that have failed.
     pub(crate) failures: u32,
-    /// The number of operations of timed calls. `micros` is the sum of their durations, and `slowest` the longest, in microseconds.
+    /// The number of operations of timed calls. `micros` is the sum of their durations, and `slowest` the
+    /// longest, in microseconds.
     pub(crate) timed: u32,
     pub(crate) micros: u64,
     pub(crate) slowest: u64,
 }
 
 impl Counts {
-    /// The counts that each operation of a call inherits from the call. `took` is None for a call that is not timed.
+    /// The counts that each operation of a call inherits from the call. `took` is None for a call that is not
+    /// timed.
     pub(crate) fn of_outcome(has_failed: bool, took: Option<Duration>) -> Self {
         let micros = took.map_or(0, |took| took.as_secs() * 1_000_000 + u64::from(took.subsec_micros()));
         Self {
@@ -151,7 +164,8 @@ struct Slice {
     total: Counts,
     /// The heaviest folders, clients, users and methods, in the order of [`By`].
     heaviest: [Heaviest; 4],
-    /// The heaviest entries that have a folder, by their packed names. `entry_calls` counts the calls of all such entries, including dropped ones.
+    /// The heaviest entries that have a folder, by their packed names. `entry_calls` counts the calls of all
+    /// such entries, including dropped ones.
     entries: Heaviest,
     entry_calls: u64,
 }
@@ -225,7 +239,8 @@ impl Load {
         }
     }
 
-    /// Calls `count` for each sample among the next `events` watch events of this thread. See [`event_sampler::sample`].
+    /// Calls `count` for each sample among the next `events` watch events of this thread. See
+    /// [`event_sampler::sample`].
     pub(crate) fn sample_events(&self, events: usize, count: impl FnMut(usize, u64)) {
         event_sampler::sample(self.slice.load(Ordering::Relaxed), events, count);
     }
@@ -266,7 +281,8 @@ impl Load {
         curves.end_step(calls, took, time, db_size);
     }
 
-    /// The heaviest names of the last two slices, counting only keys with `prefix`. With an empty prefix, calls without keys count too.
+    /// The heaviest names of the last two slices, counting only keys with `prefix`. With an empty prefix,
+    /// calls without keys count too.
     pub(crate) fn top(&self, by: By, prefix: &[u8], limit: usize) -> Top {
         let prefix = &prefix[..prefix.len().min(KEY_BYTES)];
         let mut state = self.state.lock();
@@ -327,7 +343,8 @@ impl Load {
 }
 
 impl State {
-    /// Adds up the entries whose scope and folder are `wanted`. The error of each row is the calls of all entries that were dropped.
+    /// Adds up the entries whose scope and folder are `wanted`. The error of each row is the calls of all
+    /// entries that were dropped.
     fn sum_entries(&self, by: By, wanted: impl Fn(Scope, &[u8]) -> bool) -> (Vec<(Vec<u8>, Row)>, u64) {
         let mut dropped = self.before.entry_calls + self.now.entry_calls;
         let mut sums: HashMap<&[u8], Counts> = HashMap::default();
@@ -344,7 +361,8 @@ impl State {
 }
 
 impl Slot {
-    /// Counts what a client did in a folder. That is None for calls without keys, and for events whose folder is not known.
+    /// Counts what a client did in a folder. That is None for calls without keys, and for events whose folder
+    /// is not known.
     pub(crate) fn add(&mut self, who: Who<'_>, folder: Option<&[u8]>, counts: Counts) {
         self.add_entry(who, folder.map(|folder| (Scope::ALL, folder)), counts);
     }
@@ -357,7 +375,8 @@ impl Slot {
         }
     }
 
-    /// Counts under a key, and under the tracked prefixes of that key. Returns the operations that the key's row has now.
+    /// Counts under a key, and under the tracked prefixes of that key. Returns the operations that the key's
+    /// row has now.
     fn add_to_key(&mut self, who: Who<'_>, key: &[u8], counts: Counts) -> u64 {
         for at in 0..self.tracked.len() {
             let Tracked { prefix, scope, .. } = &self.tracked[at];
@@ -368,7 +387,8 @@ impl Slot {
         self.keys[0].add(&key[..key.len().min(KEY_BYTES)], counts).operations()
     }
 
-    /// Counts sampled events under their key. [`Slot::add`] has already counted them for their client, and for their folder if `has_folder` is true.
+    /// Counts sampled events under their key. [`Slot::add`] has already counted them for their client, and
+    /// for their folder if `has_folder` is true.
     pub(crate) fn add_events(&mut self, who: Who<'_>, key: &[u8], has_folder: bool, counts: Counts) {
         self.add_to_key(who, key, counts);
         if !has_folder {
@@ -376,7 +396,9 @@ impl Slot {
         }
     }
 
-    /// Counts each operation of a call, with the call's `outcome`. `bytes` belong to no single operation, and are counted with the first. Returns an operation whose key has just been used another [`HOT_KEY_STEP`] times, if there is one.
+    /// Counts each operation of a call, with the call's `outcome`. `bytes` belong to no single operation, and
+    /// are counted with the first. Returns an operation whose key has just been used another [`HOT_KEY_STEP`]
+    /// times, if there is one.
     pub(crate) fn add_operations<'a>(
         &mut self,
         who: Who<'_>,

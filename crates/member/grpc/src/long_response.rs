@@ -1,4 +1,5 @@
-//! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one of 2 MB.
+//! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one
+//! of 2 MB.
 
 use std::time::{Duration, Instant};
 
@@ -16,17 +17,21 @@ use crate::outgoing::{self, PIECE};
 use crate::sections::Sections;
 use crate::status;
 
-/// The size of a part while the budget has no memory to spare. With a short record, such a part fits into the connection's allowance.
+/// The size of a part while the budget has no memory to spare. With a short record, such a part fits into the
+/// connection's allowance.
 const SMALL_PART: usize = SMALL / 2;
 
-/// The size of a part that is read from the disk. Many such reads are in flight at once, and the allocator would keep their buffers if they were larger.
+/// The size of a part that is read from the disk. Many such reads are in flight at once, and the allocator
+/// would keep their buffers if they were larger.
 const DISK_PART: usize = 48 << 10;
 
-/// A response with more records than this, or more bytes than `MANY_BYTES`, reads its first part on another thread.
+/// A response with more records than this, or more bytes than `MANY_BYTES`, reads its first part on another
+/// thread.
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
 
-/// If a part was read faster than this, the next part is read on the connection's thread, whose core then has it in its cache.
+/// If a part was read faster than this, the next part is read on the connection's thread, whose core then has
+/// it in its cache.
 const QUICK_PART: Duration = Duration::from_millis(1);
 
 /// The longest response that is read in one go, if that is faster and the budget has room.
@@ -40,10 +45,12 @@ const KEYS_PER_MICROSECOND: usize = 20;
 /// Reading a record costs about as much as visiting this many keys.
 const KEYS_PER_RECORD: usize = 20;
 
-/// The memory that a list needs in addition to its records, including its section of the response. A transaction may have many lists.
+/// The memory that a list needs in addition to its records, including its section of the response. A
+/// transaction may have many lists.
 const LIST_BYTES: usize = 512;
 
-/// Encodes a long message on another thread, and returns the body that sends it. `permit` covers the message and its encoding.
+/// Encodes a long message on another thread, and returns the body that sends it. `permit` covers the message
+/// and its encoding.
 pub(crate) async fn encoded(
     flow: Flow,
     message: impl prost::Message + 'static,
@@ -58,7 +65,8 @@ pub(crate) async fn encoded(
 /// A callback that gets the time spent reading a response, without the time spent waiting.
 pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 
-/// A response that is being sent. The memory of its lists is reserved, and each part reserves its own memory before it is read.
+/// A response that is being sent. The memory of its lists is reserved, and each part reserves its own memory
+/// before it is read.
 pub(crate) struct LongResponse {
     sections: Sections,
     flow: Flow,
@@ -148,7 +156,8 @@ impl LongResponse {
         })
     }
 
-    /// The body of a call with this one message. If `pads` is true and a read fails midway, the message is completed with padding before the error is sent.
+    /// The body of a call with this one message. If `pads` is true and a read fails midway, the message is
+    /// completed with padding before the error is sent.
     pub(crate) fn into_body(mut self, pads: bool) -> Body {
         // With a preview no padding is needed, because a failed read is found before the client gets a byte.
         self.pads = pads && !self.flow.wants_previews;
@@ -166,7 +175,8 @@ impl LongResponse {
         stream::try_unfold(self, |mut this| async {
             this.unread = None;
             let piece = this.next().await.inspect_err(|_| this.record_end(Sending::Failed))?;
-            // The completion is recorded now, because the JSON gateway does not poll again after the last piece.
+            // The completion is recorded now, because the JSON gateway does not poll again after the last
+            // piece.
             if this.read.is_empty() && this.sections.length() == 0 && this.sections.failure.is_none() {
                 this.record_end(Sending::Complete);
             }
@@ -210,7 +220,8 @@ impl LongResponse {
                 return Ok(Some(std::mem::take(&mut self.read)));
             }
         }
-        // The last piece is moved out and not split off, because an empty rest would keep the part's memory reserved.
+        // The last piece is moved out and not split off, because an empty rest would keep the part's memory
+        // reserved.
         Ok(Some(if self.read.len() <= PIECE {
             std::mem::take(&mut self.read)
         } else {

@@ -41,7 +41,8 @@ async fn hash_in_turn<T: Send + 'static>(
         let _turn = turn;
         hash()
     };
-    // The hash stops throttling itself after a quarter of the remaining time, so that its pauses use at most an eighth of the client's deadline.
+    // The hash stops throttling itself after a quarter of the remaining time, so that its pauses use at most
+    // an eighth of the client's deadline.
     let time_allowed =
         call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
     let pace = member.backend().pace().hurry_after(time_allowed);
@@ -55,7 +56,9 @@ fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
 
-/// Proves with a read round that the member reaches a quorum, if the client has requested that and there is a leader. It uses at most half of the remaining time, so that the client can still find out the cause of a failure.
+/// Proves with a read round that the member reaches a quorum, if the client has requested that and there is a
+/// leader. It uses at most half of the remaining time, so that the client can still find out the cause of a
+/// failure.
 async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
     if !call.wants_confirmation || member.raft().leader() == 0 {
         return None;
@@ -134,7 +137,8 @@ pub(crate) async fn defragment(
 ) -> Result<DefragmentResponse, Status> {
     let _in_flight = admit(member, call)?;
     let member = Arc::clone(member);
-    // A defragmentation that decompresses the database never responds early, because the operator rolls back to an earlier release once it has succeeded.
+    // A defragmentation that decompresses the database never responds early, because the operator rolls back
+    // to an earlier release once it has succeeded.
     let deadline = call.deadline.filter(|_| !is_still_compressed(&member));
     let time_allowed = deadline.map(|deadline| deadline.saturating_sub(member.now()));
     let pace = member.backend().pace();
@@ -151,7 +155,8 @@ pub(crate) async fn defragment(
     // The work has a task of its own, so that it continues if the call is canceled.
     let work = tokio::spawn(server::run_in_background("defragment", pace, work));
     let failed = |error: &dyn Display| Status::internal(error.to_string());
-    // If the work lasts too long, the call succeeds shortly before its deadline, because clients treat a timeout as a failed defragmentation.
+    // If the work lasts too long, the call succeeds shortly before its deadline, because clients treat a
+    // timeout as a failed defragmentation.
     let time_allowed = time_allowed.map_or(Duration::MAX, |time_allowed| time_allowed.mul_f64(0.8));
     match tokio::time::timeout(time_allowed, work).await {
         Ok(done) => {
@@ -226,7 +231,8 @@ pub(crate) async fn snapshot(
         caller.check_again(&*member).map_err(status::of)?;
         let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;
         call.record(|details| details.bytes += bytes.len());
-        // The message is framed here, because tonic's encoder would copy each piece again as its buffer grows.
+        // The message is framed here, because tonic's encoder would copy each piece again as its buffer
+        // grows.
         framed(&SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
     });
     Ok(RpcOutput::Body(outgoing::body(responses)))

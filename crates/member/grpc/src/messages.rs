@@ -26,11 +26,14 @@ pub enum RequestMessages {
 pub enum ResponseMessages {
     /// A whole response, without framing.
     One(Bytes),
-    /// A stream, or a long response in pieces. Each message follows its length as in gRPC, and the trailers have the status.
+    /// A stream, or a long response in pieces. Each message follows its length as in gRPC, and the trailers
+    /// have the status.
     Stream(Body),
 }
 
-/// An extension with which a call that did not arrive as gRPC requests previews. Each of its responses then either lies within one frame of the body, or is sent twice after [`PREVIEW`]. So the caller can read any response twice without keeping it.
+/// An extension with which a call that did not arrive as gRPC requests previews. Each of its responses then
+/// either lies within one frame of the body, or is sent twice after [`PREVIEW`]. So the caller can read any
+/// response twice without keeping it.
 #[derive(Clone, Copy)]
 pub struct WantsPreviews;
 

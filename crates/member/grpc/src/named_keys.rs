@@ -1,4 +1,5 @@
-//! Finds the key or range that a request names, for the access log. The KV service and watches are not handled here, because they record their own operations.
+//! Finds the key or range that a request names, for the access log. The KV service and watches are not
+//! handled here, because they record their own operations.
 
 use api::Method;
 use api::cairnpb::{
@@ -72,7 +73,8 @@ fn one(key: Bytes) -> (Bytes, Bytes) {
     (key, Bytes::new())
 }
 
-/// The range of the keys with a prefix. The empty prefix begins at the smallest key, as in a range request for all keys.
+/// The range of the keys with a prefix. The empty prefix begins at the smallest key, as in a range request
+/// for all keys.
 fn prefix(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix }, end)

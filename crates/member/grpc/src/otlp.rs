@@ -1,6 +1,8 @@
 //! Sends spans to an OpenTelemetry collector: OTLP over gRPC.
 //!
-//! The OTLP messages below declare only the fields that Cairn sends. Spans leave in batches, as often as with Go's exporter. While the collector cannot be reached, one batch and the queue are kept, and later spans are lost. A batch that the collector does not accept is dropped, so that later ones are not blocked.
+//! The OTLP messages below declare only the fields that Cairn sends. Spans leave in batches, as often as with
+//! Go's exporter. While the collector cannot be reached, one batch and the queue are kept, and later spans
+//! are lost. A batch that the collector does not accept is dropped, so that later ones are not blocked.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -14,18 +16,21 @@ use tonic_prost::ProstCodec;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// The most spans in a batch. `DELAY` is the time between two batches, and `LIMIT` the timeout of the collector's response. All three are the numbers of Go's exporter.
+/// The most spans in a batch. `DELAY` is the time between two batches, and `LIMIT` the timeout of the
+/// collector's response. All three are the numbers of Go's exporter.
 const BATCH: usize = 512;
 const DELAY: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// How often a batch is sent to a collector that is reachable but does not accept it. That is a minute, as with Go's exporter.
+/// How often a batch is sent to a collector that is reachable but does not accept it. That is a minute, as
+/// with Go's exporter.
 const TRIES: u32 = 12;
 
 /// How long a member that stops waits for the last batch.
 const FINAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Starts a thread that sends spans until the future `stopping` completes, and then sends the remaining spans.
+/// Starts a thread that sends spans until the future `stopping` completes, and then sends the remaining
+/// spans.
 pub(crate) fn start(
     address: &str,
     resource: Vec<KeyValue>,
@@ -143,7 +148,8 @@ fn may_succeed_later(failure: &Status) -> bool {
         | Code::OutOfRange
         | Code::Unavailable
         | Code::DataLoss => true,
-        // This code is retryable only if the response has a retry delay. Without one, the batch is too large for good.
+        // This code is retryable only if the response has a retry delay. Without one, the batch is too large
+        // for good.
         Code::ResourceExhausted => has(failure.details(), b"google.rpc.RetryInfo"),
         // The connection was lost. A stream that the other side has reset has one of the other codes.
         Code::Unknown => failure.source().is_some(),

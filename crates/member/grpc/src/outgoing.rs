@@ -1,6 +1,9 @@
 //! Response bodies whose memory is reserved until it is written to the socket.
 //!
-//! tonic encodes a whole message before it sends the first byte, and knows nothing of the budget. So a long response is a stream of encoded pieces. Each piece owns its reservation, which HTTP/2 releases by dropping the piece. A body is polled only as fast as its client reads, and `transport` closes it if the budget cancels a client that has stopped reading.
+//! tonic encodes a whole message before it sends the first byte, and knows nothing of the budget. So a long
+//! response is a stream of encoded pieces. Each piece owns its reservation, which HTTP/2 releases by dropping
+//! the piece. A body is polled only as fast as its client reads, and `transport` closes it if the budget
+//! cancels a client that has stopped reading.
 
 use admission::Permit;
 use bytes::Bytes;
@@ -14,7 +17,8 @@ use tonic::body::Body;
 /// The bytes of a piece: few enough to be in the processor's caches when the system copies them.
 pub(crate) const PIECE: usize = 64 << 10;
 
-/// A body of encoded gRPC messages. An error in the stream ends the body, and becomes the status in its trailers.
+/// A body of encoded gRPC messages. An error in the stream ends the body, and becomes the status in its
+/// trailers.
 pub(crate) fn body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let frames = futures_util::stream::unfold(Some(Box::pin(pieces)), |pieces| async {
         let mut pieces = pieces?;

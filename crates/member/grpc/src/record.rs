@@ -1,6 +1,9 @@
 //! The record of a call: its client, its operations on keys, and its outcome.
 //!
-//! `service` reports to the record, which is the call's observer. The record feeds `cairn top` ([`crate::load`]), `cairn slow` ([`crate::activity`]), the authors of revisions, the trace and the access log. The access log gets its line only when the last reference to the record is dropped, because a canceled Lock call still deletes its key afterwards.
+//! `service` reports to the record, which is the call's observer. The record feeds `cairn top`
+//! ([`crate::load`]), `cairn slow` ([`crate::activity`]), the authors of revisions, the trace and the access
+//! log. The access log gets its line only when the last reference to the record is dropped, because a
+//! canceled Lock call still deletes its key afterwards.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -89,7 +92,8 @@ impl CallRecord {
         }
     }
 
-    /// Writes a new watcher to the access log at once, since its stream may stay open for months. `refusal` is the reason if the watcher was not created.
+    /// Writes a new watcher to the access log at once, since its stream may stay open for months. `refusal`
+    /// is the reason if the watcher was not created.
     pub(crate) fn watcher(&self, create: &WatchCreateRequest, refusal: Option<&str>) {
         self.caller.identify(&self.details().user);
         let Some(log) = self.observers().log.as_ref().filter(|log| log.level == AccessLevel::All) else {
@@ -108,13 +112,15 @@ impl CallRecord {
         });
     }
 
-    /// Counts what a stream has done since its last count. `folder` is the folder of its keys, if they are all in one.
+    /// Counts what a stream has done since its last count. `folder` is the folder of its keys, if they are
+    /// all in one.
     pub(crate) fn count(&self, folder: Option<&[u8]>, counts: Counts) {
         let details = self.details.lock();
         self.observers().load.slot(|slot| slot.add(self.who(&details.user), folder, counts));
     }
 
-    /// Counts a sample of a response's events under their keys. `has_folder` is whether [`CallRecord::count`] gets their folder.
+    /// Counts a sample of a response's events under their keys. `has_folder` is whether [`CallRecord::count`]
+    /// gets their folder.
     pub(crate) fn count_keys(&self, frame: &watch::Frame, has_folder: bool) {
         let load = &self.observers().load;
         let mut keys = None;
@@ -127,12 +133,14 @@ impl CallRecord {
         });
     }
 
-    /// Counts a finished call. A call with a long response is finished when its last piece has been handed over.
+    /// Counts a finished call. A call with a long response is finished when its last piece has been handed
+    /// over.
     fn account(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
         let method = self.caller.method;
         let who = self.who(&details.user);
         let is_unary = method.kind() == MethodKind::Unary;
-        // Streams and blocking calls are not timed, since they last as long as their clients like. RangeStream is timed, because it is an ordinary list in parts.
+        // Streams and blocking calls are not timed, since they last as long as their clients like.
+        // RangeStream is timed, because it is an ordinary list in parts.
         let is_timed = is_unary && !method.blocks() || method == Method::RangeStream;
         let outcome =
             Counts::of_outcome(!matches!(code, Code::Ok | Code::Cancelled), is_timed.then_some(took));
@@ -151,7 +159,8 @@ impl CallRecord {
             if is_timed && is_unary {
                 slot.took(outcome.micros);
             }
-            // Inspect calls are left out of `cairn slow`. They wait for members that do not respond, so the command would list itself.
+            // Inspect calls are left out of `cairn slow`. They wait for members that do not respond, so the
+            // command would list itself.
             if is_timed && !self.caller.is_inspection {
                 let member = self.member();
                 let remote = self.caller.remote;
@@ -276,7 +285,9 @@ impl CallObserver for CallRecord {
                 details.times.has_proposed = true;
                 details.bytes += entry.len();
                 details.revision = reply.map_or(0, |reply| reply.revision);
-                // The access log shows the entry's command, with two exceptions. Requests for keys are logged with their operations instead. The entry of a compaction may only raise a floor, so it would not show what the client has requested.
+                // The access log shows the entry's command, with two exceptions. Requests for keys are logged
+                // with their operations instead. The entry of a compaction may only raise a floor, so it
+                // would not show what the client has requested.
                 if self.is_logged()
                     && !matches!(op, Op::Put | Op::DeleteRange | Op::Txn)
                     && self.caller.method != Method::Compact
@@ -320,7 +331,8 @@ impl Observer for CallRecord {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
             let end = CallEnd { code, error, took };
-            // The line of a long response is written now. That response keeps this record alive until its client has read it, which must not delay the line.
+            // The line of a long response is written now. That response keeps this record alive until its
+            // client has read it, which must not delay the line.
             match details.sending {
                 Sending::AtOnce => _ = self.end.set(Box::new(end)),
                 _ => self.log(&details, &end),
@@ -334,7 +346,8 @@ impl Observer for CallRecord {
 }
 
 impl Drop for CallRecord {
-    /// Does what `ended` has left: counts a call with a long response, or writes the access log's line for any other call.
+    /// Does what `ended` has left: counts a call with a long response, or writes the access log's line for
+    /// any other call.
     fn drop(&mut self) {
         if self.details.get_mut().sending != Sending::AtOnce {
             let details = self.details.lock();

@@ -1,6 +1,8 @@
-//! gRPC's standard reflection service, which describes the API to generic clients such as grpcurl. etcd has none.
+//! gRPC's standard reflection service, which describes the API to generic clients such as grpcurl. etcd has
+//! none.
 //!
-//! The descriptors are public, so no user is required. Both versions are served: v1, and v1alpha for older clients.
+//! The descriptors are public, so no user is required. Both versions are served: v1, and v1alpha for older
+//! clients.
 
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};

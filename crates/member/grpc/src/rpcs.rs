@@ -19,7 +19,8 @@ use crate::{
     cancel, cluster, inspect, kv, lease, maintenance, outgoing, status, stream_range, watch, watch_body,
 };
 
-/// Calls a function of `service`, and lets it continue after the call is canceled if it has set `must_finish`.
+/// Calls a function of `service`, and lets it continue after the call is canceled if it has set
+/// `must_finish`.
 macro_rules! to_the_end {
     ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
         let member = Arc::clone($member);
@@ -33,8 +34,8 @@ macro_rules! to_the_end {
 
 /// Decodes the requests of an admitted call, and calls its function.
 ///
-/// Ranges, short writes, grants and revocations run inside this future. The others are boxed, so that they do not add to the size of
-/// every call.
+/// Ranges, short writes, grants and revocations run inside this future. The others are boxed, so that they do
+/// not add to the size of every call.
 pub(crate) async fn call(
     handlers: &Handlers,
     call: &Call,
@@ -43,7 +44,8 @@ pub(crate) async fn call(
 ) -> Result<RpcOutput, Status> {
     let shared = &handlers.member;
     let member = &*handlers.member;
-    // Runs a put or a deletion. A write that is quickly applied and holds no memory is simply dropped when it is canceled, and any other runs to its end.
+    // Runs a put or a deletion. A write that is quickly applied and holds no memory is simply dropped when it
+    // is canceled, and any other runs to its end.
     macro_rules! kv_write {
         ($function:path, $is_short:expr) => {{
             let request = requests.into_one()?;
@@ -91,7 +93,8 @@ fn response_bytes(member: &server::Member, method: Method, requests: &RequestMes
     }
 }
 
-/// Reserves `bytes` for the response, and then runs the RPC. A long response keeps as much of that memory as it needs until it is sent.
+/// Reserves `bytes` for the response, and then runs the RPC. A long response keeps as much of that memory as
+/// it needs until it is sent.
 async fn call_within(
     bytes: usize,
     handlers: &Handlers,
@@ -108,7 +111,8 @@ async fn call_within(
     })
 }
 
-/// Runs all RPCs that [`call`] does not run itself. Each RPC has a boxed future of its own, so it is compiled only here and not in the crates that await [`call`].
+/// Runs all RPCs that [`call`] does not run itself. Each RPC has a boxed future of its own, so it is compiled
+/// only here and not in the crates that await [`call`].
 ///
 /// The match has no wildcard, so an RPC without a function does not compile.
 fn call_other<'a>(

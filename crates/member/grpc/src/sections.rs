@@ -1,6 +1,8 @@
-//! The encoding of a response whose records are not read yet. It is a sequence of *sections*: bytes that are already encoded, and lists of records.
+//! The encoding of a response whose records are not read yet. It is a sequence of *sections*: bytes that are
+//! already encoded, and lists of records.
 //!
-//! A record is stored in the form in which it is sent, and the index has its length. So all tags and lengths of a response are known in advance, even in nested transactions, and the records can be read part by part.
+//! A record is stored in the form in which it is sent, and the index has its length. So all tags and lengths
+//! of a response are known in advance, even in nested transactions, and the records can be read part by part.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -22,12 +24,14 @@ pub(crate) const PREFIX: usize = 5;
 /// The bytes of the longest message (etcd's number).
 const MAX_MESSAGE: usize = i32::MAX as usize;
 
-/// Field numbers: the records of a range and of a put, those of a deletion, and the operations of a transaction.
+/// Field numbers: the records of a range and of a put, those of a deletion, and the operations of a
+/// transaction.
 pub(crate) const KVS: u8 = 2;
 const PREV_KVS: u8 = 3;
 const RESPONSES: u8 = 3;
 
-/// A field number that no response has. Clients skip such a field, so it can replace a record that could not be read.
+/// A field number that no response has. Clients skip such a field, so it can replace a record that could not
+/// be read.
 const PADDING: u8 = 15;
 
 /// The bytes before a message of this length.
@@ -120,7 +124,8 @@ impl Sections {
         Sections::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
     }
 
-    /// Reads and removes about the next `bytes` bytes, or more if one record is longer. After a failure, the next call continues where this one stopped.
+    /// Reads and removes about the next `bytes` bytes, or more if one record is longer. After a failure, the
+    /// next call continues where this one stopped.
     pub(crate) fn read(&mut self, bytes: usize) -> Result<Bytes, ReadError> {
         let out = &mut self.begun;
         out.reserve(self.length.min(bytes.saturating_add(bytes / 8)).saturating_sub(out.len()));
@@ -180,7 +185,8 @@ impl Sections {
     }
 }
 
-/// Assigns the lists of a response to its operations. Each operation that can have records is one *slot*, and the slots are numbered in the order of the operations.
+/// Assigns the lists of a response to its operations. Each operation that can have records is one *slot*, and
+/// the slots are numbered in the order of the operations.
 struct Slots<'a> {
     lists: Peekable<std::slice::Iter<'a, (usize, Arc<RecordList>)>>,
     next: usize,

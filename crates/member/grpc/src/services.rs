@@ -1,4 +1,5 @@
-//! The steps that every call passes, whether it arrives as gRPC or through the JSON gateway: it is counted, checked and admitted, its request is read, and its function is called.
+//! The steps that every call passes, whether it arrives as gRPC or through the JSON gateway: it is counted,
+//! checked and admitted, its request is read, and its function is called.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -105,7 +106,8 @@ impl Services {
         }
     }
 
-    /// Serves a gRPC call. `connection` returns the description of the client's connection. It is called only the first time that the connection sends this metadata.
+    /// Serves a gRPC call. `connection` returns the description of the client's connection. It is called only
+    /// the first time that the connection sends this metadata.
     pub fn call_grpc(
         &self,
         request: GrpcRequest,
@@ -119,7 +121,8 @@ impl Services {
         serve_grpc(request)
     }
 
-    /// Closes the streams that require a leader, whenever the member has had no leader for too long. Runs until the member stops.
+    /// Closes the streams that require a leader, whenever the member has had no leader for too long. Runs
+    /// until the member stops.
     pub async fn monitor_leader(self) {
         self.0.leader.clone().monitor(Arc::clone(&self.0.member)).await;
     }
@@ -140,7 +143,8 @@ impl Services {
         }
     }
 
-    /// Starts a new slice of the counts for `cairn top` and `cairn slow` at each interval. Runs until the member stops.
+    /// Starts a new slice of the counts for `cairn top` and `cairn slow` at each interval. Runs until the
+    /// member stops.
     pub async fn monitor_load(self) {
         let Observers { load, history, .. } = &*self.0.observers;
         loop {
@@ -155,7 +159,8 @@ impl Services {
     }
 }
 
-/// Whether the path of a gRPC request is in the method table. The result is cached with the request's headers.
+/// Whether the path of a gRPC request is in the method table. The result is cached with the request's
+/// headers.
 enum Route {
     Listed(Arc<Caller>),
     Unlisted(Arc<Handlers>),
@@ -275,7 +280,8 @@ impl Handlers {
         }
         let find_keys = self.observers.log.as_ref().and_then(|_| named_keys::finder(call.method));
         let admitted = match service::access::admit(member, call).await.map_err(status::of) {
-            // A refusal is returned at once, unless the access log needs the request's keys. The request is then read first.
+            // A refusal is returned at once, unless the access log needs the request's keys. The request is
+            // then read first.
             Err(refusal) if find_keys.is_none() => return Err(refusal),
             admitted => admitted,
         };
@@ -297,7 +303,8 @@ impl Handlers {
         rpcs::call(self, call, record, requests).await
     }
 
-    /// Receives the only request of a call, once there is memory for it. A stream of requests is not read here.
+    /// Receives the only request of a call, once there is memory for it. A stream of requests is not read
+    /// here.
     async fn receive(
         &self,
         caller: &Caller,
@@ -332,7 +339,8 @@ impl Handlers {
         Ok((RequestMessages::Stream(stream), Admitted::default()))
     }
 
-    /// Serves reflection, and refuses all other paths that are not in the method table. These calls are not counted.
+    /// Serves reflection, and refuses all other paths that are not in the method table. These calls are not
+    /// counted.
     async fn serve_unlisted(&self, request: http::Request<transport::RequestBody>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
         let uncounted = self.metrics.of(&path, request.headers());

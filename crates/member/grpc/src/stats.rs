@@ -1,4 +1,5 @@
-//! The counts, sizes and text of a request, which the server log shows for a slow call. `record` computes them only if the call is already slow, or the log level is debug.
+//! The counts, sizes and text of a request, which the server log shows for a slow call. `record` computes
+//! them only if the call is already slow, or the log level is debug.
 
 use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;
@@ -6,7 +7,8 @@ use apply::Body;
 use prost::Message as _;
 use transport::calls::{Stats, length};
 
-/// The statistics of a proposed request, from its entry in the Raft log. Returns None for requests that etcd has no statistics for.
+/// The statistics of a proposed request, from its entry in the Raft log. Returns None for requests that etcd
+/// has no statistics for.
 pub(crate) fn of_entry(data: &[u8], response: Option<&Body>) -> Option<Stats> {
     let request = InternalRaftRequest::decode(data).ok()?;
     let response_size = response.map_or(0, |body| length(body.size()));

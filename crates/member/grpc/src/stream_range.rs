@@ -97,12 +97,14 @@ impl Progress {
     }
 }
 
-/// Whether a list can be split into chunks. Each chunk continues after the last key of the previous one, so the list must be sorted by key.
+/// Whether a list can be split into chunks. Each chunk continues after the last key of the previous one, so
+/// the list must be sorted by key.
 fn is_divisible(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
 }
 
-/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again for the next chunk. Returns false if nothing was dropped.
+/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again
+/// for the next chunk. Returns false if nothing was dropped.
 fn shorten(chunk: &mut Selected, target: usize) -> bool {
     if chunk.records.bytes() <= target.saturating_mul(2) {
         return false;

@@ -1,6 +1,9 @@
 //! Traces of calls for an OpenTelemetry collector, with `--enable-distributed-tracing`.
 //!
-//! Each call is a span. Its parent is the client's span (the header `traceparent`), which also decides whether the call is traced. Calls without a parent are traced at random, at the sampling rate from the flags. A child span describes the operation, with an event at the end of each step. Calls that are not traced cost nothing.
+//! Each call is a span. Its parent is the client's span (the header `traceparent`), which also decides
+//! whether the call is traced. Calls without a parent are traced at random, at the sampling rate from the
+//! flags. A child span describes the operation, with an event at the end of each step. Calls that are not
+//! traced cost nothing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -112,7 +115,8 @@ impl Trace {
             attribute("rpc.method", method),
             attribute("rpc.grpc.status_code", code),
         ];
-        // By OpenTelemetry's rules for servers, only these codes are errors: Unknown, DeadlineExceeded, Unimplemented, Internal, Unavailable and DataLoss.
+        // By OpenTelemetry's rules for servers, only these codes are errors: Unknown, DeadlineExceeded,
+        // Unimplemented, Internal, Unavailable and DataLoss.
         let failed = matches!(code, 2 | 4 | 12..=15);
         let span = call.span(call.span, call.parent, &call.name, call.began, Instant::now());
         let status = failed.then(|| SpanStatus { code: SpanStatus::ERROR, ..SpanStatus::default() });

@@ -1,4 +1,6 @@
-//! The Watch service: handles the requests of one stream, and yields its *frames*, each of which is one `WatchResponse`. The watchers are in the *hub* of a shard, which queues their frames. A watcher that is behind catches up in *steps*, each of which reads some history. `watch_body` encodes the frames.
+//! The Watch service: handles the requests of one stream, and yields its *frames*, each of which is one
+//! `WatchResponse`. The watchers are in the *hub* of a shard, which queues their frames. A watcher that is
+//! behind catches up in *steps*, each of which reads some history. `watch_body` encodes the frames.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,7 +30,9 @@ const MESSAGES_PER_TURN: usize = 256;
 /// The most events that are sent before `cairn top` learns of them.
 const EVENTS_PER_COUNT: u64 = 256;
 
-/// Both directions of a stream. When the connection has room for a response, the client's requests are read first, and then the next frame is sent. So no requests are read from a client that does not read its responses.
+/// Both directions of a stream. When the connection has room for a response, the client's requests are read
+/// first, and then the next frame is sent. So no requests are read from a client that does not read its
+/// responses.
 pub(crate) struct WatchFrames {
     member: Arc<Member>,
     call: Call,

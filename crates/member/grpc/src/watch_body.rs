@@ -1,8 +1,16 @@
-//! Encodes the frames of a watch stream in pieces, within the memory budget. A *frame* here is one `WatchResponse`, unless it is called an HTTP/2 frame. A watcher that is behind catches up in *steps*, each of which reads some history.
+//! Encodes the frames of a watch stream in pieces, within the memory budget. A *frame* here is one
+//! `WatchResponse`, unless it is called an HTTP/2 frame. A watcher that is behind catches up in *steps*, each
+//! of which reads some history.
 //!
-//! Short frames are gathered into one piece, and a long frame is split. Each response in a piece begins a new HTTP/2 frame, because some clients read only one response from each. Responses share HTTP/2 frames only on a stream that is behind or [crowded](CROWDED).
+//! Short frames are gathered into one piece, and a long frame is split. Each response in a piece begins a new
+//! HTTP/2 frame, because some clients read only one response from each. Responses share HTTP/2 frames only on
+//! a stream that is behind or [crowded](CROWDED).
 //!
-//! New events are already in memory, so only their pieces are reserved. A step reads more, so the stream first reserves memory for it: for a long step if the budget has memory to spare, and otherwise for a short one. A step that would wait for the disk runs on another thread. A revision that is too long for a step is also read there, and reserves its own size. A stream that waits for memory loses no event: its watchers fall behind, and read history later.
+//! New events are already in memory, so only their pieces are reserved. A step reads more, so the stream
+//! first reserves memory for it: for a long step if the budget has memory to spare, and otherwise for a short
+//! one. A step that would wait for the disk runs on another thread. A revision that is too long for a step is
+//! also read there, and reserves its own size. A stream that waits for memory loses no event: its watchers
+//! fall behind, and read history later.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,16 +37,20 @@ const STEP_SHARE: usize = 2;
 /// The capacity of [`Encoder::starts`] that an idle stream keeps.
 const MAX_IDLE_STARTS: usize = 16;
 
-/// A stream is *crowded* if its watchers and waiting responses together exceed this number. Rust's h2 client closes a connection with about ten thousand unread short HTTP/2 frames, and one burst on a crowded stream can make that many.
+/// A stream is *crowded* if its watchers and waiting responses together exceed this number. Rust's h2 client
+/// closes a connection with about ten thousand unread short HTTP/2 frames, and one burst on a crowded stream
+/// can make that many.
 const CROWDED: usize = 1_024;
 
 /// The number of simultaneous responses from which they share HTTP/2 frames on a crowded stream.
 const BURST: usize = 32;
 
-/// The size at which a piece fills an HTTP/2 frame. It then gets no further response, since growing it would copy it.
+/// The size at which a piece fills an HTTP/2 frame. It then gets no further response, since growing it would
+/// copy it.
 const FULL_PIECE: usize = 16 << 10;
 
-/// The longest piece while memory is short. It fits into the connection's allowance, so a stream that waits holds no more than that.
+/// The longest piece while memory is short. It fits into the connection's allowance, so a stream that waits
+/// holds no more than that.
 const SHORT_PIECE: usize = 8 << 10;
 
 /// After sending this many bytes, a stream yields to the other tasks of its thread.
@@ -72,7 +84,8 @@ pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
 struct Encoder {
     store: mvcc::Store,
     frames: WatchFrames,
-    /// The flow for reservations that need no waiting. A reservation that waits gets a new flow, because it needs the user, who is identified only later.
+    /// The flow for reservations that need no waiting. A reservation that waits gets a new flow, because it
+    /// needs the user, who is identified only later.
     flow: Flow,
     step: Option<Step>,
     /// The unread pieces of a long frame. `rest` has the unsent bytes of the last piece that was read.
@@ -80,7 +93,8 @@ struct Encoder {
     rest: Bytes,
     /// The frame whose preview is being sent.
     previewed: Option<Box<Frame>>,
-    /// The unsent bytes of the last reserved piece. `starts` has the offsets at which its further HTTP/2 frames begin, and `taken` counts its bytes that were sent.
+    /// The unsent bytes of the last reserved piece. `starts` has the offsets at which its further HTTP/2
+    /// frames begin, and `taken` counts its bytes that were sent.
     ready: Bytes,
     starts: VecDeque<usize>,
     taken: usize,
@@ -189,7 +203,8 @@ impl Encoder {
         let length = self.starts.pop_front().map_or(self.ready.len(), |start| start - self.taken);
         self.taken += length;
         self.count(length);
-        // The last bytes are moved out and not split off, because an empty rest would keep the piece's memory reserved.
+        // The last bytes are moved out and not split off, because an empty rest would keep the piece's memory
+        // reserved.
         if length == self.ready.len() { std::mem::take(&mut self.ready) } else { self.ready.split_to(length) }
     }
 
@@ -203,7 +218,8 @@ impl Encoder {
         }
     }
 
-    /// Waits for the memory of the next piece of a long frame, such as an event with a large previous value, and reads it.
+    /// Waits for the memory of the next piece of a long frame, such as an event with a large previous value,
+    /// and reads it.
     async fn read_piece(&mut self, bytes: usize) -> Result<(), Status> {
         let flow = self.frames.flow();
         let permit = flow.reserve(Resource::Parts, bytes, 0).await?;
@@ -353,7 +369,8 @@ impl Encoder {
         Poll::Ready(Ok(()))
     }
 
-    /// Appends the length prefix of a frame. A short frame that is in memory is appended too, and any other is stored in `long`.
+    /// Appends the length prefix of a frame. A short frame that is in memory is appended too, and any other
+    /// is stored in `long`.
     fn begin(&mut self, frame: Frame, piece: &mut Vec<u8>, limit: usize) -> Result<(), Status> {
         let length = frame.encoded_len();
         let prefix = crate::sections::prefix(length)?;

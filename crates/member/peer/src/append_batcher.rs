@@ -1,14 +1,21 @@
 //! Delays appends to a follower, so that several are sent as one message.
 //!
-//! A leader sends new entries at once, and then another append with the commit index. Under load more entries follow within milliseconds, and each append costs the follower a wake-up, a sync and a response. So an append may wait for the next one, for [`MAX_DELAY`] at most, and is merged with it. This happens only if the last two appends with entries were [`MAX_GAP`] apart or less, so an idle cluster's followers and their watchers see every change without delay. In addition, one of these must hold:
+//! A leader sends new entries at once, and then another append with the commit index. Under load more entries
+//! follow within milliseconds, and each append costs the follower a wake-up, a sync and a response. So an
+//! append may wait for the next one, for [`MAX_DELAY`] at most, and is merged with it. This happens only if
+//! the last two appends with entries were [`MAX_GAP`] apart or less, so an idle cluster's followers and their
+//! watchers see every change without delay. In addition, one of these must hold:
 //!
-//! - A quorum exists without this peer (`raft::Raft::can_defer_append`), and the entries are not the peer's own proposals
-//!   ([`AppendBatcher::note_proposal`]).
-//! - The append has no entries, and the peer does not wait for its commit index, either for a proposal or for a read.
+//! - A quorum exists without this peer (`raft::Raft::can_defer_append`), and the entries are not the peer's
+//!   own proposals ([`AppendBatcher::note_proposal`]).
+//! - The append has no entries, and the peer does not wait for its commit index, either for a proposal or for
+//!   a read.
 //!
-//! An *announcement* of the index that the leader has synced (`raft::Body::announced`) replaces an append without entries, and is delayed in the same way.
+//! An *announcement* of the index that the leader has synced (`raft::Body::announced`) replaces an append
+//! without entries, and is delayed in the same way.
 //!
-//! Raft allows these delays, since messages may be late, and an append without new entries may be lost. Appends keep their order, or the peer would reject them.
+//! Raft allows these delays, since messages may be late, and an append without new entries may be lost.
+//! Appends keep their order, or the peer would reject them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -43,7 +50,9 @@ pub struct AppendBatcher {
 }
 
 impl AppendBatcher {
-    /// Accepts a message for the peer, and adds to `ready` what must be sent now: nothing if the message is delayed, or else the message, after any delayed one. `can_defer` is true if a quorum exists without this peer.
+    /// Accepts a message for the peer, and adds to `ready` what must be sent now: nothing if the message is
+    /// delayed, or else the message, after any delayed one. `can_defer` is true if a quorum exists without
+    /// this peer.
     pub fn add(&mut self, message: Message, can_defer: bool, now: Instant, ready: &mut Vec<Message>) {
         if let Some(index) = message.body.announced() {
             let until = self.announcement.take().map_or(now + MAX_DELAY, |(_, until)| until);

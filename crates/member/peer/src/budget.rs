@@ -1,6 +1,8 @@
 //! Limits the total memory of the request bodies that are being received on the peer port.
 //!
-//! Any client that reaches the port can begin a message and never finish it, on any number of connections. Without the limit, the whole member could run out of memory. Messages that the limit refuses are lost, which Raft allows.
+//! Any client that reaches the port can begin a message and never finish it, on any number of connections.
+//! Without the limit, the whole member could run out of memory. Messages that the limit refuses are lost,
+//! which Raft allows.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) const OVER_BUDGET: &str =
     "the receiving member has reached its memory limit for incoming peer requests";
 
-/// The bytes that all bodies may occupy together. A body that is alone may be longer, or it could never be received.
+/// The bytes that all bodies may occupy together. A body that is alone may be longer, or it could never be
+/// received.
 pub(crate) struct Budget {
     most: usize,
     taken: AtomicUsize,

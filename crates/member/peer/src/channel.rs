@@ -1,4 +1,5 @@
-//! A bounded queue of messages to one peer. Any thread adds to it. One consumer, a stream or the pipeline, *attaches* to the queue and drains it on the thread "peers".
+//! A bounded queue of messages to one peer. Any thread adds to it. One consumer, a stream or the pipeline,
+//! *attaches* to the queue and drains it on the thread "peers".
 
 use std::collections::VecDeque;
 use std::task::{Context, Waker};
@@ -100,7 +101,8 @@ impl Channel {
         Push::Taken
     }
 
-    /// Attaches a consumer in place of any other, and returns its generation for [`Channel::take`]. Returns `None` once the queue is closed.
+    /// Attaches a consumer in place of any other, and returns its generation for [`Channel::take`]. Returns
+    /// `None` once the queue is closed.
     pub(crate) fn attach(&self) -> Option<u64> {
         let mut state = self.state.lock();
         if state.closed {

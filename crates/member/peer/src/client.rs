@@ -1,6 +1,9 @@
-//! An HTTP client for small requests to a peer's URL, other than Raft's messages. A request runs on the tokio runtime that awaits it. Each thread keeps its connections for later requests, because a follower forwards the renewals of all its clients' leases every few seconds.
+//! An HTTP client for small requests to a peer's URL, other than Raft's messages. A request runs on the tokio
+//! runtime that awaits it. Each thread keeps its connections for later requests, because a follower forwards
+//! the renewals of all its clients' leases every few seconds.
 //!
-//! A time limit applies to each step separately: connecting, the handshake of the cluster secret, the head of the response, and each part of its body. So a distant peer or a slow link is not mistaken for a lost one.
+//! A time limit applies to each step separately: connecting, the handshake of the cluster secret, the head of
+//! the response, and each part of its body. So a distant peer or a slow link is not mistaken for a lost one.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,7 +29,9 @@ use crate::signature::SignedBody;
 /// The longest response that is read, in bytes.
 const LONGEST: usize = 16 << 20;
 
-/// How long a connection is kept after its last request began. It is less than the time for which a peer waits for the next request. The peer's timer starts once it has written the response, which on a slow link is long before the response arrives.
+/// How long a connection is kept after its last request began. It is less than the time for which a peer
+/// waits for the next request. The peer's timer starts once it has written the response, which on a slow link
+/// is long before the response arrives.
 const IDLE: Duration = Duration::from_secs(8);
 const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 
@@ -34,11 +39,13 @@ const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// The pool of idle connections. Each thread has its own, because a task of the thread's runtime drives a connection.
+    /// The pool of idle connections. Each thread has its own, because a task of the thread's runtime drives a
+    /// connection.
     static UNUSED: RefCell<Unused> = RefCell::default();
 }
 
-/// The key of the pool: the number of the [`tls::Client`], whether the connection has a secret, and the address.
+/// The key of the pool: the number of the [`tls::Client`], whether the connection has a secret, and the
+/// address.
 type Key = (u64, bool, Address);
 
 /// Connections that no request uses.
@@ -53,7 +60,8 @@ impl Unused {
     fn take(key: &Key) -> Option<Requests> {
         UNUSED.with_borrow_mut(|unused| {
             let connections = unused.connections.get_mut(key)?;
-            // The age is checked here too: `close_idle` can be a whole period late, and the peer may just be closing an older connection.
+            // The age is checked here too: `close_idle` can be a whole period late, and the peer may just be
+            // closing an older connection.
             std::iter::from_fn(|| connections.pop())
                 .find(|(since, requests)| since.elapsed() < IDLE && requests.is_ready())
                 .map(|(_, requests)| requests)
@@ -138,7 +146,8 @@ pub fn post(path: &str, kind: &'static str, body: impl Into<Bytes>) -> Request<B
     request
 }
 
-/// A request extension with the ID of the member for which the request is meant. If the members share a secret, no other member receives it.
+/// A request extension with the ID of the member for which the request is meant. If the members share a
+/// secret, no other member receives it.
 #[derive(Clone, Copy, Debug)]
 pub struct To(pub u64);
 
@@ -165,8 +174,8 @@ async fn step<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, Cl
     tokio::time::timeout(limit, step).await.map_err(|_| ClientError::TimedOut)
 }
 
-/// Sends a request to a peer's URL, as in `http://10.0.0.1:2380`. It is signed if the credentials have a secret and the peer
-/// knows it. The response may have any status.
+/// Sends a request to a peer's URL, as in `http://10.0.0.1:2380`. It is signed if the credentials have a
+/// secret and the peer knows it. The response may have any status.
 pub async fn send(
     credentials: impl Into<Credentials<'_>>,
     url: &str,
@@ -176,7 +185,8 @@ pub async fn send(
     exchange(credentials.into(), Address::of(url).map_err(ClientError::Url)?, request, limit).await
 }
 
-/// Sends a request on a pooled or new connection. The future is boxed, so that the HTTP client is compiled only here, and not in each crate that awaits it.
+/// Sends a request on a pooled or new connection. The future is boxed, so that the HTTP client is compiled
+/// only here, and not in each crate that awaits it.
 fn exchange(
     credentials: Credentials<'_>,
     address: Address,

@@ -1,6 +1,11 @@
 //! Tracks whether this process is the member that it claims to be, or runs on a copy of that member's data.
 //!
-//! The real member is the process at the member's peer URL. A peer that has a stream from there refuses any other process. But once the real member stops, no peer can distinguish a copy from a member that has moved, and entries that the copy acknowledged would be missing on the real member. So a process that was refused sends nothing and opens no stream until a peer connects to it, which proves that it has the peer URL. A restart forgets the refusal: copies that have replaced all members would otherwise wait for each other for ever.
+//! The real member is the process at the member's peer URL. A peer that has a stream from there refuses any
+//! other process. But once the real member stops, no peer can distinguish a copy from a member that has
+//! moved, and entries that the copy acknowledged would be missing on the real member. So a process that was
+//! refused sends nothing and opens no stream until a peer connects to it, which proves that it has the peer
+//! URL. A restart forgets the refusal: copies that have replaced all members would otherwise wait for each
+//! other for ever.
 
 use tokio::sync::watch;
 
@@ -9,7 +14,8 @@ use tokio::sync::watch;
 enum State {
     Unproven,
     Copy,
-    /// A peer has connected to this process. A later refusal comes from a peer that has not yet noticed that the previous process has exited.
+    /// A peer has connected to this process. A later refusal comes from a peer that has not yet noticed that
+    /// the previous process has exited.
     Original,
 }
 
@@ -24,7 +30,8 @@ impl CloneDetector {
         *self.0.borrow() == State::Copy
     }
 
-    /// Records that a peer has refused this process as a copy. Returns true if the process counts as a copy from now on, and did not before.
+    /// Records that a peer has refused this process as a copy. Returns true if the process counts as a copy
+    /// from now on, and did not before.
     pub(crate) fn refused(&self) -> bool {
         self.0.send_if_modified(|state| {
             let is_news = *state == State::Unproven;

@@ -66,7 +66,8 @@ impl fmt::Debug for Address {
 }
 
 impl Address {
-    /// Parses `http://host:port` or `https://host:port`, ignoring any path, or `unix://path` or `unixs://path`.
+    /// Parses `http://host:port` or `https://host:port`, ignoring any path, or `unix://path` or
+    /// `unixs://path`.
     pub(crate) fn of(url: &str) -> Result<Address, String> {
         let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url}: the URL has no scheme"))?;
         if let "unix" | "unixs" = scheme {
@@ -136,7 +137,8 @@ async fn socket(place: &Place, limit: Duration) -> io::Result<Socket> {
             connector.set_nodelay(true);
             connector.set_keepalive(Some(KEEP_ALIVE));
             connector.set_keepalive_interval(Some(KEEP_ALIVE));
-            // The limit is divided among the host's addresses, so that an address that does not respond leaves time for the next.
+            // The limit is divided among the host's addresses, so that an address that does not respond
+            // leaves time for the next.
             connector.set_connect_timeout((limit != Duration::MAX).then_some(limit));
             let target =
                 Uri::builder().scheme("http").authority(place.authority()).path_and_query("/").build();
@@ -164,10 +166,12 @@ fn cause(error: &(dyn Error + 'static)) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-/// The interval at which delayed TCP acknowledgements are enabled again, since the kernel resets that option. A connection without a read for this long counts as idle.
+/// The interval at which delayed TCP acknowledgements are enabled again, since the kernel resets that option.
+/// A connection without a read for this long counts as idle.
 const DELAYED_ACK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A connection that fails if the peer reads nothing for too long. It delays TCP acknowledgements, since acknowledging each of a peer's many small messages would be a fortieth of the members' work under load.
+/// A connection that fails if the peer reads nothing for too long. It delays TCP acknowledgements, since
+/// acknowledging each of a peer's many small messages would be a fortieth of the members' work under load.
 pub(crate) struct PeerStream {
     inner: Stream,
     /// How long the next write may wait.

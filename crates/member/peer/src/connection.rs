@@ -1,4 +1,5 @@
-//! An HTTP connection to a peer. Every request of this member to a peer goes through [`Requests::send`], which signs it if the members share a secret.
+//! An HTTP connection to a peer. Every request of this member to a peer goes through [`Requests::send`],
+//! which signs it if the members share a secret.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -64,7 +65,8 @@ pub struct Credentials<'a> {
     pub tls: &'a tls::Client,
     /// The secret of the cluster's members, which signs requests.
     pub secret: Option<&'a Secret>,
-    /// The member ID, if there is one. The proxies in fault tests use it to find the link that a request belongs to.
+    /// The member ID, if there is one. The proxies in fault tests use it to find the link that a request
+    /// belongs to.
     pub id: Option<u64>,
 }
 

@@ -60,7 +60,8 @@ pub enum TransferError {
     Request(String),
 }
 
-/// Reports to the sender of a snapshot whether this member has accepted it. Dropping it unused reports a failure.
+/// Reports to the sender of a snapshot whether this member has accepted it. Dropping it unused reports a
+/// failure.
 #[derive(Debug)]
 pub struct Receipt(oneshot::Sender<Result<(), String>>);
 
@@ -82,13 +83,17 @@ impl Receipt {
     }
 }
 
-/// The member, as its peers see it. All methods are called on the thread "peers" and must not block, since no peer is
-/// read from or written to meanwhile.
+/// The member, as its peers see it. All methods are called on the thread "peers" and must not block, since no
+/// peer is read from or written to meanwhile.
 pub trait Events: Send + Sync + 'static {
-    /// Receives all messages that had arrived on a connection, in order. Messages that are left in the vector are dropped. There is never a [`raft::Body::Snapshot`] among them.
+    /// Receives all messages that had arrived on a connection, in order. Messages that are left in the vector
+    /// are dropped. There is never a [`raft::Body::Snapshot`] among them.
     fn receive(&self, messages: &mut Vec<Message>);
 
-    /// Receives a [`raft::Body::Snapshot`], whose complete database is durable at `file`, that is `snapshot_dir/{index:016x}.snap.db`. The callee owns the file. The sender waits for the receipt, and then continues with appends. So the receipt must not be given before Raft has the message, or the next append would be rejected and another snapshot sent.
+    /// Receives a [`raft::Body::Snapshot`], whose complete database is durable at `file`, that is
+    /// `snapshot_dir/{index:016x}.snap.db`. The callee owns the file. The sender waits for the receipt, and
+    /// then continues with appends. So the receipt must not be given before Raft has the message, or the next
+    /// append would be rejected and another snapshot sent.
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt);
 
     /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. The message
@@ -100,7 +105,8 @@ pub trait Events: Send + Sync + 'static {
     /// Reports the end of a database's transfer to the member `to`, which may be this one.
     fn transfer_ended(&self, _to: u64, _result: Result<(), TransferError>) {}
 
-    /// Checks a message that arrived by POST, which any client that knows the cluster ID can send. Messages on a stream need no check, since this member has dialled their sender's address.
+    /// Checks a message that arrived by POST, which any client that knows the cluster ID can send. Messages
+    /// on a stream need no check, since this member has dialled their sender's address.
     ///
     /// # Errors
     /// Why the message must not reach raft.
@@ -109,7 +115,8 @@ pub trait Events: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether a peer has this cluster's log, given the [`Settings::restored_state`](crate::Settings) that it presents.
+    /// Whether a peer has this cluster's log, given the [`Settings::restored_state`](crate::Settings) that it
+    /// presents.
     fn accepts(&self, _id: u64, _restored_state: Option<&str>) -> bool {
         true
     }
@@ -119,7 +126,8 @@ pub trait Events: Send + Sync + 'static {
         Directories::default()
     }
 
-    /// Admits or refuses a request from a peer with this cluster's ID, which may not be a member. `urls` are the peer URLs that it advertises.
+    /// Admits or refuses a request from a peer with this cluster's ID, which may not be a member. `urls` are
+    /// the peer URLs that it advertises.
     ///
     /// # Errors
     /// The reason why the request is refused.
@@ -133,7 +141,9 @@ pub trait Events: Send + Sync + 'static {
     /// Reports that messages to the member `id` were lost.
     fn unreachable(&self, id: u64);
 
-    /// Reports that the process of the member `id` has exited: its streams are closed, and its port refuses connections. The call is repeated for as long as that lasts. It is not made for a member that is merely silent.
+    /// Reports that the process of the member `id` has exited: its streams are closed, and its port refuses
+    /// connections. The call is repeated for as long as that lasts. It is not made for a member that is
+    /// merely silent.
     fn gone(&self, id: u64);
 
     /// Reports whether the database given to [`crate::Peers::send_snapshot`] has arrived.

@@ -1,4 +1,5 @@
-//! Decodes arbitrary bytes as messages of other members, for the fuzz targets and for the tests that replay their corpus.
+//! Decodes arbitrary bytes as messages of other members, for the fuzz targets and for the tests that replay
+//! their corpus.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const REMOTE: u64 = 1;
 /// Reads `input` as a stream or as a request, by its first byte.
 ///
 /// # Panics
-/// If the result depends on how the bytes are split into pieces, or if encoding and decoding it again changes it.
+/// If the result depends on how the bytes are split into pieces, or if encoding and decoding it again changes
+/// it.
 pub fn decode_input(input: &[u8]) {
     match input.split_first() {
         Some((way, rest)) if way % 2 == 0 => stream(rest),
@@ -46,7 +48,8 @@ fn stream(input: &[u8]) {
             Received::Message(message) => Some(message),
             Received::Heartbeat | Received::Refused(_) => None,
         })
-        // An append stream can decode any message, but only appends between its two members are written to it.
+        // An append stream can decode any message, but only appends between its two members are written to
+        // it.
         .filter(|message| {
             let is_append = matches!(message.body, RaftBody::Append { .. });
             kind == Kind::Message || is_append && (message.to.0, message.from.0) == (LOCAL, REMOTE)
@@ -73,7 +76,8 @@ fn read(kind: Kind, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Received>, 
     (all, None)
 }
 
-/// Reads `input` as the body of `POST /raft`, as the head of `POST /raft/snapshot` in pieces, and as a few headers.
+/// Reads `input` as the body of `POST /raft`, as the head of `POST /raft/snapshot` in pieces, and as a few
+/// headers.
 fn post(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let _ = Message::decode(input);

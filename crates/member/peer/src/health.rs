@@ -1,15 +1,21 @@
-//! Rates the quality of a link by its probes. Time is passed as an argument, and all limits scale with the election timeout.
+//! Rates the quality of a link by its probes. Time is passed as an argument, and all limits scale with the
+//! election timeout.
 //!
-//! TCP turns a lost packet into a delay. So a probe is a *miss* if it is much slower than those before it, and counts as further misses for as long as it stays without a response. Distance and a lasting queue delay all probes alike, and cause no miss. A link that carries much data counts as working, whatever happens to its probes.
+//! TCP turns a lost packet into a delay. So a probe is a *miss* if it is much slower than those before it,
+//! and counts as further misses for as long as it stays without a response. Distance and a lasting queue
+//! delay all probes alike, and cause no miss. A link that carries much data counts as working, whatever
+//! happens to its probes.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A link is bad with this many misses among its last 16 samples. A packet loss of 20% gives about six, and a loss of 1% hardly ever two.
+/// A link is bad with this many misses among its last 16 samples. A packet loss of 20% gives about six, and a
+/// loss of 1% hardly ever two.
 const MISSES: u32 = 5;
 
-/// The number of election timeouts for which a miss is remembered. That is much longer than a link stays bad, so a member that fails or returns is never rated bad by one peer and good by another.
+/// The number of election timeouts for which a miss is remembered. That is much longer than a link stays bad,
+/// so a member that fails or returns is never rated bad by one peer and good by another.
 const MEMORY: u32 = 5;
 
 /// The bytes per second from which a link counts as busy.
@@ -110,7 +116,8 @@ impl Health {
         self.round_trips = [round_trip, self.round_trips[0]];
     }
 
-    /// Records, after a response, the total bytes that have arrived at both ends. A busy link's misses are forgotten.
+    /// Records, after a response, the total bytes that have arrived at both ends. A busy link's misses are
+    /// forgotten.
     pub(crate) fn carried(&mut self, now: Duration, bytes: u64, has_snapshot: bool) {
         let seconds = now.saturating_sub(self.traffic.0).as_secs_f64();
         let is_busy =
@@ -131,7 +138,8 @@ mod tests {
 
     use super::*;
 
-    /// The second at which a link is first bad, within ten minutes. `probe` returns the milliseconds of each round trip.
+    /// The second at which a link is first bad, within ten minutes. `probe` returns the milliseconds of each
+    /// round trip.
     fn bad_after(bytes_per_second: f64, mut probe: impl FnMut(Duration) -> u64) -> Option<u64> {
         let mut health = Health::new(Duration::from_secs(1), Duration::ZERO);
         let mut now = Duration::ZERO;

@@ -30,7 +30,8 @@ use crate::settings::Settings;
 use crate::snapshot::Sending;
 use crate::{pipeline, probe, reader};
 
-/// The number of links from which no more peers outside the cluster are added. Any request can add such a peer, so it needs a bound.
+/// The number of links from which no more peers outside the cluster are added. Any request can add such a
+/// peer, so it needs a bound.
 const MOST_REMOTES: usize = 128;
 
 pub(crate) struct Hub {
@@ -215,7 +216,8 @@ impl Hub {
         self.began.elapsed()
     }
 
-    /// The timer at which idle streams send heartbeats. All streams share its phase, so that they wake an idle member and its peers only once.
+    /// The timer at which idle streams send heartbeats. All streams share its phase, so that they wake an
+    /// idle member and its peers only once.
     pub(crate) fn beats(&self) -> Interval {
         let period = self.period();
         let mut beats = interval_at(self.last_beat(Instant::now() + period), period);
@@ -235,7 +237,8 @@ impl Hub {
 
     // ------------------------------------------------------------ sending
 
-    /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that `can_defer_append` names.
+    /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that
+    /// `can_defer_append` names.
     pub(crate) fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         let mut lost = false;
         let mut waits = false;
@@ -282,7 +285,8 @@ impl Hub {
         dirty.iter().for_each(|link| link.flush());
     }
 
-    /// Sends the appends whose delay has passed. While appends keep being delayed, this task polls on a timer, since waking it for each message would cost more than the message.
+    /// Sends the appends whose delay has passed. While appends keep being delayed, this task polls on a
+    /// timer, since waking it for each message would cost more than the message.
     async fn release_deferred(self: Arc<Self>) {
         loop {
             self.deferred.notified().await;
@@ -297,7 +301,8 @@ impl Hub {
                     continue;
                 }
                 self.is_releasing.store(false, Ordering::SeqCst);
-                // Another thread may have delayed an append after `has_deferred` was read, and before `is_releasing` was cleared.
+                // Another thread may have delayed an append after `has_deferred` was read, and before
+                // `is_releasing` was cleared.
                 if !self.has_deferred.load(Ordering::SeqCst) || self.is_releasing.swap(true, Ordering::SeqCst)
                 {
                     break;
@@ -338,8 +343,8 @@ impl Hub {
 
     // ------------------------------------------------------------ tasks
 
-    /// Runs a task on the thread. A panic is reported to the member: otherwise a peer whose task has ended would seem
-    /// silent.
+    /// Runs a task on the thread. A panic is reported to the member: otherwise a peer whose task has ended
+    /// would seem silent.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         self.spawn_boxed(task.boxed())
     }

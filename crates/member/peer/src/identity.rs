@@ -1,4 +1,5 @@
-//! The HTTP headers with which members identify themselves (IDs, versions and URLs), and the refusals that they can lead to.
+//! The HTTP headers with which members identify themselves (IDs, versions and URLs), and the refusals that
+//! they can lead to.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -25,7 +26,8 @@ pub(crate) const RESTORED_STATE: HeaderName = HeaderName::from_static("x-cairn-r
 /// Cairn only: [`Directories`], as two IDs with a comma between them.
 pub(crate) const DIRECTORIES: HeaderName = HeaderName::from_static("x-cairn-directories");
 
-/// The IDs of the data directories at both ends of a request, as its sender knows them. Each data directory gets a random ID, so that peers notice when it was emptied. Zero stands for an unknown ID.
+/// The IDs of the data directories at both ends of a request, as its sender knows them. Each data directory
+/// gets a random ID, so that peers notice when it was emptied. Zero stands for an unknown ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Directories {
     /// The ID of the sender's own directory.
@@ -89,7 +91,8 @@ pub struct Greeting<'a> {
     pub origin: Option<&'a str>,
     /// The directories of the sender, and of the member that it wants to reach.
     pub directories: Directories,
-    /// True if another process with the sender's ID runs at its peer URL, and has an open stream to this member.
+    /// True if another process with the sender's ID runs at its peer URL, and has an open stream to this
+    /// member.
     pub is_clone: bool,
 }
 
@@ -188,8 +191,8 @@ pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// Checks whether the sender of these headers is of this cluster and of a compatible version. The error is the text of
-/// a 412.
+/// Checks whether the sender of these headers is of this cluster and of a compatible version. The error is
+/// the text of a 412.
 pub(crate) fn check(settings: &Settings, headers: &HeaderMap) -> Result<(), &'static str> {
     // etcd 2.0 did not send the version headers.
     let version = |name: HeaderName| match text(headers, &name) {

@@ -2,13 +2,16 @@
 //!
 //! # Problem
 //!
-//! Members exchange many small messages, most of them appends, and sometimes a snapshot, whose body this crate calls the *database*. Some members are slow, down, of another version or of another cluster, or were removed. None of that may delay messages to the others. Raft allows messages to be lost if that is reported, but memory must not grow, and each message should cost few system calls.
+//! Members exchange many small messages, most of them appends, and sometimes a snapshot, whose body this
+//! crate calls the *database*. Some members are slow, down, of another version or of another cluster, or were
+//! removed. None of that may delay messages to the others. Raft allows messages to be lost if that is
+//! reported, but memory must not grow, and each message should cost few system calls.
 //!
 //! # Idea
 //!
-//! One thread serves all peers, so that a batch costs one wake-up, however many peers it is for. A member *dials* a peer to
-//! receive messages from it: it requests a stream, and the body of the response never ends. So two members have four
-//! streams, two in each direction:
+//! One thread serves all peers, so that a batch costs one wake-up, however many peers it is for. A member
+//! *dials* a peer to receive messages from it: it requests a stream, and the body of the response never ends.
+//! So two members have four streams, two in each direction:
 //!
 //! ```text
 //!              GET /raft/stream/message/1          everything but appends and databases
@@ -26,18 +29,22 @@
 //! | a database | `POST /raft/snapshot`, after its message; `/raft/snapshot-pairs` in Cairn's own format |
 //!
 //! Every queue has a limit of messages and bytes. Messages that do not fit are lost, which is reported
-//! ([`Events::unreachable`]). All messages of one read are one call of [`Events::receive`], and all that wait for a peer
-//! are one write.
+//! ([`Events::unreachable`]). All messages of one read are one call of [`Events::receive`], and all that wait
+//! for a peer are one write.
 //!
-//! An idle stream carries a heartbeat every few seconds, and is closed after three times as long without one. Streams that
-//! end are dialled again for ever. If a host *refuses* connections after all its streams have ended, the process there is
-//! dead, and the others need not wait for an election timeout ([`Events::gone`]). A peer that is silent may be alive.
-//! If its probes succeed only on a new connection, a firewall may have forgotten the old ones, and the streams are dialled again at once.
+//! An idle stream carries a heartbeat every few seconds, and is closed after three times as long without one.
+//! Streams that end are dialled again for ever. If a host *refuses* connections after all its streams have
+//! ended, the process there is dead, and the others need not wait for an election timeout ([`Events::gone`]).
+//! A peer that is silent may be alive. If its probes succeed only on a new connection, a firewall may have
+//! forgotten the old ones, and the streams are dialled again at once.
 //!
-//! A *link* is everything that this member keeps for one peer, and the *hub* has all links. The *pipeline* posts single messages to a peer without streams. *Pairs* is Cairn's own snapshot format, a sequence of keys and values.
+//! A *link* is everything that this member keeps for one peer, and the *hub* has all links. The *pipeline*
+//! posts single messages to a peer without streams. *Pairs* is Cairn's own snapshot format, a sequence of
+//! keys and values.
 //!
-//! A copy of a member, started from a cloned disk, has the same id. Each process therefore sends a random number. While a
-//! stream from a peer's address is open, requests of any other process with that peer's id are refused.
+//! A copy of a member, started from a cloned disk, has the same id. Each process therefore sends a random
+//! number. While a stream from a peer's address is open, requests of any other process with that peer's id
+//! are refused.
 //!
 //! # Sending a batch
 //!
@@ -49,7 +56,8 @@
 //!
 //! # What is left out
 //!
-//! The two streams from before etcd 2.1. Without TLS and without a [`Secret`], any client that knows the cluster ID can post messages, of which [`Events::check_posted`] refuses some.
+//! The two streams from before etcd 2.1. Without TLS and without a [`Secret`], any client that knows the
+//! cluster ID can post messages, of which [`Events::check_posted`] refuses some.
 //!
 //! # The map
 //!
@@ -129,7 +137,8 @@ pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
 pub use waiting::respond_to_all;
 
-/// The credentials that the sender of a request to the peer port has proved. The simulator, which has no connections, sets that extension itself.
+/// The credentials that the sender of a request to the peer port has proved. The simulator, which has no
+/// connections, sets that extension itself.
 pub fn caller<B>(request: &Request<B>) -> Caller {
     request.extensions().get().copied().unwrap_or_default()
 }
@@ -141,7 +150,8 @@ pub struct Remote(pub Arc<str>);
 /// A request to the peer port outside of `/raft`, and the channel for its response.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 
-/// The text of the status 503 for such a request if its channel is closed. It has had no effect, so it may be repeated.
+/// The text of the status 503 for such a request if its channel is closed. It has had no effect, so it may be
+/// repeated.
 pub const STOPPING: &str = "server is stopping";
 
 /// The connections to all other members. This is a handle, and clones share it. When the last one is dropped,
@@ -194,7 +204,8 @@ pub struct PeerStatus {
 }
 
 impl Peers {
-    /// Starts the thread "peers", which does the work of all other methods. Removes the files that interrupted transfers have left in the snapshot directory.
+    /// Starts the thread "peers", which does the work of all other methods. Removes the files that
+    /// interrupted transfers have left in the snapshot directory.
     pub fn start(settings: Settings, events: Arc<dyn Events>) -> io::Result<Peers> {
         snapshot::remove_partial(&settings.snapshot_dir)?;
         let runtime = runtime::Builder::new_current_thread()
@@ -260,16 +271,16 @@ impl Peers {
         }
     }
 
-    /// Sends messages without waiting. Those that cannot be sent are lost and reported by [`Events::unreachable`];
-    /// messages to unknown members are lost silently.
+    /// Sends messages without waiting. Those that cannot be sent are lost and reported by
+    /// [`Events::unreachable`]; messages to unknown members are lost silently.
     pub fn send(&self, messages: Vec<Message>) {
         self.queue(messages, |_| false);
         self.flush();
     }
 
-    /// The first half of [`Peers::send`]: queues messages in their order. Appends may be delayed by some milliseconds,
-    /// to be joined with the next ones, for members that `can_defer_append` names: a quorum exists without them
-    /// (`raft::Raft::can_defer_append`).
+    /// The first half of [`Peers::send`]: queues messages in their order. Appends may be delayed by some
+    /// milliseconds, to be joined with the next ones, for members that `can_defer_append` names: a quorum
+    /// exists without them (`raft::Raft::can_defer_append`).
     pub fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         self.0.hub.queue(messages, can_defer_append);
     }
@@ -310,8 +321,8 @@ impl Peers {
         Some(self.0.hub.link(id)?.connected_address()?.url())
     }
 
-    /// True if this member is connected to peers, but none of them is connected to it. If that lasts, they have a wrong
-    /// address for it.
+    /// True if this member is connected to peers, but none of them is connected to it. If that lasts, they
+    /// have a wrong address for it.
     pub fn is_unreachable(&self) -> bool {
         let links = self.0.hub.links();
         !links.iter().any(|link| link.is_listening())
@@ -338,7 +349,8 @@ impl Peers {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))
     }
 
-    /// The peer URL at which a member cannot be reached, and the error. It may still be connected at a former one.
+    /// The peer URL at which a member cannot be reached, and the error. It may still be connected at a former
+    /// one.
     pub fn dial_failure(&self, id: u64) -> Option<String> {
         self.0.hub.member(id)?.dial_failure()
     }
@@ -377,7 +389,8 @@ impl Peers {
         self.0.hub.oldest_etcd()
     }
 
-    /// The URLs of the peers that run etcd, and of those that have never connected if `may_run` returns true for them. The applied member list may lack these peers.
+    /// The URLs of the peers that run etcd, and of those that have never connected if `may_run` returns true
+    /// for them. The applied member list may lack these peers.
     pub fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String> {
         let links = self.0.hub.links().into_iter().filter(|link| match *link.program.lock() {
             identity::Program::Etcd(_) => true,
@@ -396,8 +409,9 @@ impl Peers {
             .collect()
     }
 
-    /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does not know it. etcd has no other
-    /// call for its removed members. The request names no receiver, so it opens no stream.
+    /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does
+    /// not know it. etcd has no other call for its removed members. The request names no receiver, so it
+    /// opens no stream.
     pub fn removal_probe(&self, id: u64) -> Request<Bytes> {
         let mut request = client::get(&format!("{}{}/{id:x}", paths::STREAM, framing::Kind::Message.path()));
         *request.headers_mut() = identity::introduction(&self.0.hub.settings);

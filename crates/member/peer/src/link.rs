@@ -57,7 +57,8 @@ struct Waiting {
     ready: Vec<Message>,
 }
 
-/// The time within which the messages that a peer posted before its streams opened have arrived, in addition to the time for connecting.
+/// The time within which the messages that a peer posted before its streams opened have arrived, in addition
+/// to the time for connecting.
 const LAST_POSTS: Duration = Duration::from_secs(1);
 
 /// The addresses of a peer, and the one in use.
@@ -207,7 +208,8 @@ impl Link {
         self.waiting.lock().batcher.note_proposal();
     }
 
-    /// Queues a message: an append for the append stream, any other for the message stream, and for the pipeline if there are no streams. Returns false if the message is lost.
+    /// Queues a message: an append for the append stream, any other for the message stream, and for the
+    /// pipeline if there are no streams. Returns false if the message is lost.
     fn queue(&self, message: Message) -> bool {
         let ways = [&self.append, &self.message, &self.pipeline];
         let ways = if is_append(&message) { &ways[..] } else { &ways[1..] };
@@ -385,13 +387,15 @@ impl Link {
         }
     }
 
-    /// True if both streams from the peer are open, and no message that it posted earlier is still in flight. The real peer then posts neither proposals nor a leader's messages.
+    /// True if both streams from the peer are open, and no message that it posted earlier is still in flight.
+    /// The real peer then posts neither proposals nor a leader's messages.
     pub(crate) fn has_both_streams(&self) -> bool {
         let Connectivity { both_since, dialed_in, .. } = *self.connectivity.lock();
         both_since.is_some_and(|since| since.elapsed() >= dialed_in + LAST_POSTS)
     }
 
-    /// Records a refused connection. Returns true if that shows that the peer's process has exited: there were streams, none is left, and all its addresses refuse connections.
+    /// Records a refused connection. Returns true if that shows that the peer's process has exited: there
+    /// were streams, none is left, and all its addresses refuse connections.
     pub(crate) fn refused_at(&self, address: &Address) -> bool {
         if self.is_listening() {
             return false;

@@ -12,7 +12,8 @@ pub(crate) const SNAPSHOT: &str = Route::Snapshot.path();
 pub(crate) const SNAPSHOT_PAIRS: &str = Route::SnapshotPairs.path();
 /// Whether a database is being sent. The receiver's id and the snapshot's index follow, both in hexadecimal.
 pub(crate) const SENDING: &str = Route::Sending.path();
-/// Probes of the round-trip time and the clock. The handshake of members that share a secret uses this path too.
+/// Probes of the round-trip time and the clock. The handshake of members that share a secret uses this path
+/// too.
 pub(crate) const PROBING: &str = Route::Probing.path();
 
 /// True for the requests that a member never signs.

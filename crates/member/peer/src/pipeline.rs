@@ -1,4 +1,5 @@
-//! The pipeline: sends each Raft message as a POST, several at a time. It is used for peers that have not opened streams to this member, or cannot.
+//! The pipeline: sends each Raft message as a POST, several at a time. It is used for peers that have not
+//! opened streams to this member, or cannot.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -60,7 +61,8 @@ async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
     let mut body = BytesMut::new();
     put_message(&mut body, &message);
     let body = body.freeze();
-    // A peer may have closed an idle connection, which only the next request shows. The message is then sent again on a new connection, since Raft allows duplicates.
+    // A peer may have closed an idle connection, which only the next request shows. The message is then sent
+    // again on a new connection, since Raft allows duplicates.
     let reused = idle.lock().pop().filter(Requests::is_ready);
     let mut sent = Err(String::new());
     if let Some(requests) = reused {

@@ -13,7 +13,8 @@ pub(crate) enum PostOutcome {
     Declined(String),
 }
 
-/// Interprets a response. etcd returns 403 both to a removed member and for a message to another member, so only the text distinguishes the two.
+/// Interprets a response. etcd returns 403 both to a removed member and for a message to another member, so
+/// only the text distinguishes the two.
 pub(crate) fn post_outcome(status: StatusCode, text: &[u8]) -> PostOutcome {
     let text = String::from_utf8_lossy(text);
     match status {

@@ -1,4 +1,5 @@
-//! Probes a peer several times a second for the [health](crate::health) of its link, and measures its round trip and its clock.
+//! Probes a peer several times a second for the [health](crate::health) of its link, and measures its round
+//! trip and its clock.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::paths;
 /// The difference of clocks above which there is a warning.
 const DRIFT: Duration = Duration::from_secs(1);
 
-/// The interval of the probes that measure the round trip. The choice of the leader needs recent ones, however long the timeouts are.
+/// The interval of the probes that measure the round trip. The choice of the leader needs recent ones,
+/// however long the timeouts are.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The header that pads some probes to a full packet, since a path with a wrong MTU drops only large packets.
@@ -98,7 +100,8 @@ struct ProbeResponse {
     received: Option<u64>,
 }
 
-/// Probes on the open connection, and on a new one if the open one is closed or silent. Records the result in the link's health.
+/// Probes on the open connection, and on a new one if the open one is closed or silent. Records the result in
+/// the link's health.
 async fn probe(
     hub: &Hub,
     link: &Link,
@@ -125,7 +128,8 @@ async fn probe(
         tokio::select! {
             biased;
             result = connection.send_probe(settings.id, is_padded) => if result.is_ok() { result } else { anew.await },
-            // If only the new connection responds, the old one is dead: a queue or a pause of the peer would delay both.
+            // If only the new connection responds, the old one is dead: a queue or a pause of the peer would
+            // delay both.
             result = sleep(limit + settings.election_timeout / 3).then(|()| anew.as_mut()) => {
                 is_silent = true;
                 result

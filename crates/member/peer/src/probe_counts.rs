@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The round-trip time from which a probe counts as slow. Within a data center, a probe lasts about a millisecond.
+/// The round-trip time from which a probe counts as slow. Within a data center, a probe lasts about a
+/// millisecond.
 const SLOW: Duration = Duration::from_millis(20);
 
 /// The results of one link's probes over some seconds.

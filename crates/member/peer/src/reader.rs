@@ -30,7 +30,9 @@ use crate::identity::{self, hex_value, major_minor};
 use crate::link::{Link, count};
 use crate::paths;
 
-/// The delay after the first failure. It doubles each time, up to the setting `retry`. It is short, because the port of a process that has just exited may begin to refuse connections only slightly after its streams have closed.
+/// The delay after the first failure. It doubles each time, up to the setting `retry`. It is short, because
+/// the port of a process that has just exited may begin to refuse connections only slightly after its streams
+/// have closed.
 const FIRST_DELAY: Duration = Duration::from_millis(4);
 
 /// A stream that has lasted this long resets the backoff.
@@ -166,7 +168,8 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
     }
 }
 
-/// Reads a stream and those that replace it, until the last one ends. A replaced stream is still read, since it may only be slow.
+/// Reads a stream and those that replace it, until the last one ends. A replaced stream is still read, since
+/// it may only be slow.
 async fn read(hub: &Hub, link: &Link, kind: Kind, address: &Address, stream: Stream) -> Failure {
     let process = stream.process;
     let start = |stream: Stream| Box::pin(maybe_done(stream.read(hub, link, kind)));
@@ -206,7 +209,8 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
         check_secret(hub, link, &mut requests).await?;
         let response = requests.send(Method::GET, &path, headers, Content::Whole(Bytes::new())).await?;
         match response.status() {
-            // etcd also serves a stream to a member that was restored from another state, so this member checks the origin itself.
+            // etcd also serves a stream to a member that was restored from another state, so this member
+            // checks the origin itself.
             StatusCode::OK | StatusCode::GONE
                 if !hub.events.accepts(link.id, identity::restored_state(response.headers())) =>
             {
@@ -236,7 +240,8 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     Ok(Stream { connection, body, process: identity::process(&head.headers) })
 }
 
-/// Records whether the peer knows the cluster secret. If the peer requires signatures, so does this member from now on, and it then accepts no stream from a peer without the secret.
+/// Records whether the peer knows the cluster secret. If the peer requires signatures, so does this member
+/// from now on, and it then accepts no stream from a peer without the secret.
 async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result<(), Failure> {
     let secret = &hub.settings.secret;
     let trusted_peer = requests.trusted_peer().await;
@@ -306,7 +311,8 @@ impl Stream {
                     if last.elapsed() >= limit {
                         return Poll::Ready(Poll::Ready(Failure::Silent));
                     }
-                    // The timer fires together with this member's last heartbeat before the deadline, if there is one, to save a wake-up.
+                    // The timer fires together with this member's last heartbeat before the deadline, if
+                    // there is one, to save a wake-up.
                     let beat = hub.last_beat(last + limit);
                     let end = last + limit;
                     deadline.as_mut().reset(if beat > Instant::now() { beat } else { end });

@@ -1,18 +1,31 @@
 //! The secret that the members of a cluster share.
 //!
-//! Each request on the peer port is signed with the secret: posted messages and snapshots with their bodies, lease requests, promotions, admissions and the openings of streams ([`crate::signature`]). The dialled member proves that it knows the secret too, since otherwise any process at the address of a dead member could impersonate it. The member list and the versions need no signature ([`api::access`]).
+//! Each request on the peer port is signed with the secret: posted messages and snapshots with their bodies,
+//! lease requests, promotions, admissions and the openings of streams ([`crate::signature`]). The dialled
+//! member proves that it knows the secret too, since otherwise any process at the address of a dead member
+//! could impersonate it. The member list and the versions need no signature ([`api::access`]).
 //!
-//! A member sends signatures at once. It *demands* them once every member has proved that it knows the secret, or once another member demands them, and records that on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one forgotten member would cut off leases and streams half-way through the first round. The price is that the port is as open as without a secret until the last member has it, and for as long as a member runs etcd. Only admissions require the secret from the beginning.
+//! A member sends signatures at once. It *demands* them once every member has proved that it knows the
+//! secret, or once another member demands them, and records that on its disk. An explicit setting would need
+//! a second round of restarts, which `helm upgrade` does not make, and one forgotten member would cut off
+//! leases and streams half-way through the first round. The price is that the port is as open as without a
+//! secret until the last member has it, and for as long as a member runs etcd. Only admissions require the
+//! secret from the beginning.
 //!
-//! Without a secret, a member trusts the sender of a stream, since it has dialled that member's address. Any client that knows the cluster ID can then post a message, so posted messages are checked further:
+//! Without a secret, a member trusts the sender of a stream, since it has dialled that member's address. Any
+//! client that knows the cluster ID can then post a message, so posted messages are checked further:
 //!
 //! - While there is a leader, no sender is accepted as the leader of a later term.
-//! - A member whose streams are open here posts neither proposals nor a leader's messages, except for snapshots. For a snapshot,
-//!   the named sender is queried (`snapshot/confirm.rs`). etcd members do not support that query, and are trusted.
+//! - A member whose streams are open here posts neither proposals nor a leader's messages, except for
+//!   snapshots. For a snapshot, the named sender is queried (`snapshot/confirm.rs`). etcd members do not
+//!   support that query, and are trusted.
 //! - Proposals of unknown senders are refused.
 //! - A posted entry must be one that this release can decode, since any other would stop the member.
 //!
-//! An attacker that poses as a quorum of unknown members, with servers that confirm this, can stop a member of a smaller cluster. These checks also detect neither a message in the name of a member that is down, nor a false leader while there is no leader. Only the secret, or client certificates on the peer port (`--peer-client-cert-auth`), keep attackers out.
+//! An attacker that poses as a quorum of unknown members, with servers that confirm this, can stop a member
+//! of a smaller cluster. These checks also detect neither a message in the name of a member that is down, nor
+//! a false leader while there is no leader. Only the secret, or client certificates on the peer port
+//! (`--peer-client-cert-auth`), keep attackers out.
 
 use std::fmt;
 use std::sync::Arc;
@@ -61,7 +74,8 @@ pub enum SecretError {
     Empty,
 }
 
-/// The secret that the members of a cluster share, if there is one. During a rotation there are two, and a signature with either is accepted.
+/// The secret that the members of a cluster share, if there is one. During a rotation there are two, and a
+/// signature with either is accepted.
 #[derive(Clone, Default)]
 pub struct Secret {
     keys: Vec<hmac::Key>,
@@ -72,8 +86,9 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// Reads secrets that are separated by commas or line ends, so that the end of a file's last line does not count.
-    /// Comment lines are skipped. A comment is never a secret, and neither is the example from the manual.
+    /// Reads secrets that are separated by commas or line ends, so that the end of a file's last line does
+    /// not count. Comment lines are skipped. A comment is never a secret, and neither is the example from the
+    /// manual.
     ///
     /// # Errors
     /// The text is not a valid secret.
@@ -133,7 +148,8 @@ impl Secret {
         self.comments
     }
 
-    /// True if unsigned requests are accepted even when all members sign, as while the secret is being removed.
+    /// True if unsigned requests are accepted even when all members sign, as while the secret is being
+    /// removed.
     pub fn takes_unsigned(&self) -> bool {
         self.takes_unsigned
     }
@@ -149,7 +165,8 @@ impl Secret {
     }
 }
 
-/// The kind of a line. Of the kinds that occur in a text, only lines of the last one in this order hold secrets.
+/// The kind of a line. Of the kinds that occur in a text, only lines of the last one in this order hold
+/// secrets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Line {
     /// Words after a comment mark, or a line of punctuation.
@@ -175,7 +192,8 @@ impl Line {
     }
 }
 
-/// Splits a text into secrets. Blanks separate secrets, unless no word is long enough to be one: then the whole text is a passphrase.
+/// Splits a text into secrets. Blanks separate secrets, unless no word is long enough to be one: then the
+/// whole text is a passphrase.
 fn secrets_in(text: &str) -> Vec<&str> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     let is_list = words.is_empty() || words.iter().any(|word| word.len() >= SHORTEST || *word == UNSIGNED);

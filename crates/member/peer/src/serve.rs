@@ -1,4 +1,5 @@
-//! The HTTP server of the peer port. Raft's paths are served here, and all other requests are forwarded to the member.
+//! The HTTP server of the peer port. Raft's paths are served here, and all other requests are forwarded to
+//! the member.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -39,7 +40,9 @@ use crate::{Other, Remote, paths, probe, snapshot};
 /// How long the head of a request may take.
 pub(crate) const HEAD: Duration = Duration::from_secs(10);
 
-/// How long a write of a response may block, unless the response is a stream. The limit only frees the memory of an abandoned response: on a slow link a write blocks for many seconds while bytes arrive, so only the receiver can detect a silent link.
+/// How long a write of a response may block, unless the response is a stream. The limit only frees the memory
+/// of an abandoned response: on a slow link a write blocks for many seconds while bytes arrive, so only the
+/// receiver can detect a silent link.
 const ABANDONED: Duration = Duration::from_secs(300);
 
 /// The longest posted message, in bytes. Longer ones arrive by streams, which this member has opened.
@@ -182,7 +185,8 @@ async fn sign(request: &Signed, response: &mut PeerResponse) {
     request.sign_response(response.status(), response.headers_mut(), body.as_deref());
 }
 
-/// Checks the signature of a request, and adds its [`Caller`] and any [`Signed`] to its extensions. Once signatures are required, only the public routes are served without one.
+/// Checks the signature of a request, and adds its [`Caller`] and any [`Signed`] to its extensions. Once
+/// signatures are required, only the public routes are served without one.
 ///
 /// # Errors
 /// The reason for the sender.
@@ -220,7 +224,8 @@ async fn respond(
     other: mpsc::Sender<Other>,
 ) -> PeerResponse {
     let path = request.uri().path();
-    // Requests from browsers are refused. A browser's GET may lack the header `Origin`, so streams, which alone return keys, also refuse `Accept-Language`.
+    // Requests from browsers are refused. A browser's GET may lack the header `Origin`, so streams, which
+    // alone return keys, also refuse `Accept-Language`.
     let has = |name| request.headers().contains_key(name);
     if has(http::header::ORIGIN) || path.starts_with(paths::STREAM) && has(http::header::ACCEPT_LANGUAGE) {
         return refuse(StatusCode::FORBIDDEN, "requests from web pages are not accepted");
@@ -403,7 +408,8 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
     Ok(())
 }
 
-/// Refuses a posted message that must be forged. A member whose streams are open here sends proposals and a leader's messages only on those streams.
+/// Refuses a posted message that must be forged. A member whose streams are open here sends proposals and a
+/// leader's messages only on those streams.
 fn check_posted(hub: &Hub, message: &Message) -> Result<(), SuspectMessage> {
     // In a request for a leadership transfer, `from` is the member that is to lead, which may be this one.
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
@@ -485,7 +491,8 @@ async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sen
     }
 }
 
-/// Reads the body of a request. Fails if the body is too long, pauses for too long, or differs from the one that was signed.
+/// Reads the body of a request. Fails if the body is too long, pauses for too long, or differs from the one
+/// that was signed.
 async fn read(hub: &Hub, request: Request<Incoming>, longest: usize) -> Result<Request<Bytes>, String> {
     let (head, body) = request.into_parts();
     let body = collect(body, longest, &hub.bodies, hub.settings.read_timeout).await?;

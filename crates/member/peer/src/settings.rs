@@ -29,7 +29,8 @@ pub struct Settings {
     pub tls: tls::Client,
     /// The secret of the cluster's members.
     pub secret: Secret,
-    /// The TLS settings of the client port, if it requires certificates. A certificate that they accept does not prove a peer.
+    /// The TLS settings of the client port, if it requires certificates. A certificate that they accept does
+    /// not prove a peer.
     pub client_tls: Option<tls::Server>,
     /// The scale of the probes' intervals and limits.
     pub election_timeout: Duration,
@@ -42,7 +43,8 @@ pub struct Settings {
     pub write_timeout: Duration,
     /// The longest delay between two attempts to connect.
     pub retry: Duration,
-    /// The bytes of messages that may wait for one stream, and of the bodies of all requests that are arriving.
+    /// The bytes of messages that may wait for one stream, and of the bodies of all requests that are
+    /// arriving.
     pub queue_bytes: usize,
 }
 

@@ -9,12 +9,17 @@
 //!                         <---   X-Cairn-Signature: HMAC(a, b, 1, status, cluster id, digest of the body)
 //! ```
 //!
-//! The first exchange is the *handshake*. `a` and `b` are random, and the requests of a connection are counted. So a signature is valid once: not on another connection, nor at another member. No clock is used, since those of members may differ. A member that has no secret responds without a proof, and gets unsigned requests. The messages of a stream are not signed, only its opening.
+//! The first exchange is the *handshake*. `a` and `b` are random, and the requests of a connection are
+//! counted. So a signature is valid once: not on another connection, nor at another member. No clock is used,
+//! since those of members may differ. A member that has no secret responds without a proof, and gets unsigned
+//! requests. The messages of a stream are not signed, only its opening.
 //!
-//! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to a client that has
-//! sent its own.
+//! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to
+//! a client that has sent its own.
 //!
-//! `a` begins and `b` ends with [`VERSION`], and `b` also shows whether the member requires signatures. Both numbers are part of every signature, so these marks cannot be changed in transit. A handshake without the version mark gets no proof.
+//! `a` begins and `b` ends with [`VERSION`], and `b` also shows whether the member requires signatures. Both
+//! numbers are part of every signature, so these marks cannot be changed in transit. A handshake without the
+//! version mark gets no proof.
 
 use base16ct::lower::encode_string as hex;
 use base16ct::mixed::decode_vec as unhex;
@@ -28,7 +33,8 @@ use crate::secret::Secret;
 
 /// The client's random number.
 const NONCE: HeaderName = HeaderName::from_static("x-cairn-nonce");
-/// A proof for each secret that the sender knows. In a response, the member's id and random number come first.
+/// A proof for each secret that the sender knows. In a response, the member's id and random number come
+/// first.
 const PROOF: HeaderName = HeaderName::from_static("x-cairn-proof");
 /// The signature of a request or a response. The trailer with this name is that of its body.
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-cairn-signature");

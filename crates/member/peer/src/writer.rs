@@ -1,4 +1,5 @@
-//! Writes a stream from this member to a peer. The stream is the body of a response that lasts as long as the connection.
+//! Writes a stream from this member to a peer. The stream is the body of a response that lasts as long as the
+//! connection.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

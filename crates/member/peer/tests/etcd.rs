@@ -1,5 +1,5 @@
-//! Real etcd as the other member of a cluster of two: both open streams to each other, etcd is elected with this
-//! member's vote, replicates entries, and sends and receives databases.
+//! Real etcd as the other member of a cluster of two: both open streams to each other, etcd is elected with
+//! this member's vote, replicates entries, and sends and receives databases.
 //!
 //! Needs `CAIRN_ETCD_BIN_DIR`.
 
@@ -77,7 +77,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// A member with the bootstrap entries of etcd for two members. It has been in `term`, and never campaigns.
+    /// A member with the bootstrap entries of etcd for two members. It has been in `term`, and never
+    /// campaigns.
     fn raft(id: u64, voters: [u64; 2], term: Term) -> Raft {
         let conf_state = ConfState { voters: voters.map(NodeId).to_vec(), ..ConfState::default() };
         let restored = Restored {
@@ -264,8 +265,8 @@ fn etcd_accepts_this_member_as_a_peer() {
     assert!(fs::read(arrived).unwrap() == data);
     follower.run("a round trip", |follower| follower.round_trips > 0);
 
-    // etcd restarts, and this member has lost all entries after the bootstrap. They are no longer in etcd's log, so
-    // it sends a database.
+    // etcd restarts, and this member has lost all entries after the bootstrap. They are no longer in etcd's
+    // log, so it sends a database.
     drop(etcd);
     wait_until("the end of etcd", || peers.active_since(it).is_none());
     let term = follower.raft.hard_state().term;

@@ -68,8 +68,8 @@ fn idle_streams_stay_open() {
     two.add_peer(&one);
     one.wait_for_streams(&two);
     two.wait_for_streams(&one);
-    // Heartbeats of both streams, for several times the read timeout. A stalled writer is rightly given up, and then
-    // the count begins again.
+    // Heartbeats of both streams, for several times the read timeout. A stalled writer is rightly given up,
+    // and then the count begins again.
     let mut since = None;
     let mut before = 0;
     wait_until("heartbeats without a disconnect", || {
@@ -374,8 +374,8 @@ fn a_transfer_may_be_slow_but_its_receipt_may_not() {
     }
 }
 
-/// The sender of a database gets the result when the receiver has checked it, and not before: the next append depends
-/// on it.
+/// The sender of a database gets the result when the receiver has checked it, and not before: the next append
+/// depends on it.
 #[test]
 fn a_database_has_arrived_when_its_receiver_has_checked_it() {
     let (one, two) = pair();

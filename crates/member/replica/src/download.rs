@@ -10,7 +10,8 @@ use crate::upstream::LONGEST_LIMIT;
 use crate::window::Backlog;
 use crate::wire::{Call, NextPiece, Piece, Reason, Refusal, Request, Response};
 
-/// Fetches a snapshot from `url` for the replica that sends `request` and is at `revision`, and passes the pieces to `store`. At most `window_bytes` are requested ahead.
+/// Fetches a snapshot from `url` for the replica that sends `request` and is at `revision`, and passes the
+/// pieces to `store`. At most `window_bytes` are requested ahead.
 ///
 /// # Errors
 /// The source has failed, its snapshot is older than the replica's data, or `store` has failed.
@@ -27,7 +28,8 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     loop {
         let Some(((), took, response)) = series.next(series.room(true)).await else {
             let turn = series.turn();
-            // The first piece is short, since no other request can be sent until its response names the transfer.
+            // The first piece is short, since no other request can be sent until its response names the
+            // transfer.
             let bytes = if next.transfer == 0 { 1 } else { turn.bytes };
             let call = Some(Call::Snapshot(NextPiece { bytes, ..next }));
             series.push(

@@ -1,4 +1,5 @@
-//! What a source keeps for its replicas: the last applied entries, and the replicas' status reports. A *follower* is a replica that fetches directly from this source.
+//! What a source keeps for its replicas: the last applied entries, and the replicas' status reports. A
+//! *follower* is a replica that fetches directly from this source.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,7 +94,8 @@ impl Feed {
         self.last.send_replace(index);
     }
 
-    /// Activates the feed permanently, from the entry after `applied`. A replica needs that to wait for its own entries.
+    /// Activates the feed permanently, from the entry after `applied`. A replica needs that to wait for its
+    /// own entries.
     pub fn activate_at(&self, applied: u64) {
         self.activate_until(Duration::MAX);
         self.last.send_replace(applied);
@@ -126,7 +128,8 @@ impl Feed {
         self.positions.lock().values().any(|(at, _)| *at + DRAIN > now)
     }
 
-    /// Waits briefly until the active followers have fetched all entries up to `index`. That spares them a snapshot after a planned promotion.
+    /// Waits briefly until the active followers have fetched all entries up to `index`. That spares them a
+    /// snapshot after a planned promotion.
     pub async fn drain(&self, clock: &impl Clock, index: u64) {
         let began = clock.now();
         let is_behind = |(at, position): &(Duration, u64)| *position < index && *at + DRAIN > began;
@@ -192,7 +195,8 @@ impl Feed {
         known.iter().filter(|(_, at)| now.saturating_sub(**at) < GONE).map(|(url, _)| url.clone()).collect()
     }
 
-    /// The replicas that follow this process, directly or not, by ID. A replica that has changed its source is listed once. A replica that is gone is listed for a day, since a standby can fail unnoticed.
+    /// The replicas that follow this process, directly or not, by ID. A replica that has changed its source
+    /// is listed once. A replica that is gone is listed for a day, since a standby can fail unnoticed.
     pub fn replicas(&self, now: Duration) -> Vec<Replica> {
         let mut newest: BTreeMap<Identity, Replica> = BTreeMap::new();
         for (at, replicas) in self.reports.lock().values() {
@@ -208,7 +212,8 @@ impl Feed {
                     let is_current = replica.is_current && overdue.is_zero();
                     let mut aged = Replica { silence, lag, is_current, ..replica.clone() };
                     if !overdue.is_zero() {
-                        // The replica's last problems are not reported, since it may have been switched off on purpose.
+                        // The replica's last problems are not reported, since it may have been switched off
+                        // on purpose.
                         (aged.problems, aged.revoked, aged.is_standby) = Default::default();
                     }
                     newest.insert(identity, aged);

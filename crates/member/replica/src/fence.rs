@@ -1,6 +1,9 @@
-//! The steps of a planned promotion of a replica. [`apply::Lineage`] explains why at most one side accepts writes.
+//! The steps of a planned promotion of a replica. [`apply::Lineage`] explains why at most one side accepts
+//! writes.
 //!
-//! The replica raises the fence, so that the cluster refuses writes. It then stores a new incarnation on disk, its *claim*, and makes the cluster *hand over* to that incarnation. Both entries come back through the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
+//! The replica raises the fence, so that the cluster refuses writes. It then stores a new incarnation on
+//! disk, its *claim*, and makes the cluster *hand over* to that incarnation. Both entries come back through
+//! the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
 
 use std::io;
 
@@ -104,7 +107,8 @@ pub async fn raise(host: &impl FenceHost, number: u64, members: Vec<u64>) -> Res
     own_fence(host, None)?.map(drop).ok_or(FenceError::Overtaken)
 }
 
-/// Makes the fenced cluster hand over, and returns the new incarnation. The incarnation is drawn only now, so that a copy of this data directory draws another one, and at most one of the two is promoted.
+/// Makes the fenced cluster hand over, and returns the new incarnation. The incarnation is drawn only now, so
+/// that a copy of this data directory draws another one, and at most one of the two is promoted.
 ///
 /// # Errors
 /// The cluster has not handed over to this replica, or that is unknown.
@@ -129,7 +133,9 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     Err(FenceError::Overtaken)
 }
 
-/// Lifts the fence, or invalidates the fence that a promotion is about to raise. Returns false if there was none. `knows_fences` checks whether all members support fences. If not, no promotion can raise one, and the entry would stop those members.
+/// Lifts the fence, or invalidates the fence that a promotion is about to raise. Returns false if there was
+/// none. `knows_fences` checks whether all members support fences. If not, no promotion can raise one, and
+/// the entry would stop those members.
 ///
 /// # Errors
 /// The cluster is still fenced, or that is unknown.

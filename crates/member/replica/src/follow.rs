@@ -1,4 +1,5 @@
-//! The tasks of a replica: it follows the log, forwards reads and writes, measures its lag, and chooses its source.
+//! The tasks of a replica: it follows the log, forwards reads and writes, measures its lag, and chooses its
+//! source.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::upstream::{Forwarded, LONGEST_LIMIT, Reader, SHORTEST_LIMIT, Upstream
 use crate::window::Backlog;
 use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response, Turn};
 
-/// The pause after all sources have failed. The longer `RETRY_REFUSED` applies if the last one has refused this replica's history.
+/// The pause after all sources have failed. The longer `RETRY_REFUSED` applies if the last one has refused
+/// this replica's history.
 const RETRY: Duration = Duration::from_millis(100);
 const RETRY_REFUSED: Duration = Duration::from_secs(1);
 /// The pause after a snapshot could not be stored. Each attempt makes the source read its whole database.
@@ -72,7 +74,8 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Marks this replica's history as abandoned if a source has continued with another history. It is called only once all sources have failed, since a single such source may be a stray copy of the cluster.
+/// Marks this replica's history as abandoned if a source has continued with another history. It is called
+/// only once all sources have failed, since a single such source may be a stray copy of the cluster.
 fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut state = upstream.state.lock();
     if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
@@ -88,8 +91,8 @@ fn raise_limit(upstream: &Upstream) -> bool {
     std::mem::replace(limit, (2 * *limit).min(LONGEST_LIMIT)) < LONGEST_LIMIT
 }
 
-/// Whether a request for entries has timed out only because the link is slow. The replica then stays with its source, since no
-/// other one keeps the log for it.
+/// Whether a request for entries has timed out only because the link is slow. The replica then stays with its
+/// source, since no other one keeps the log for it.
 async fn is_only_slow(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -> bool {
     // Planted: slow-source-left.
     !planted::is("slow-source-left")
@@ -212,7 +215,8 @@ pub fn decode_entries(entries: &[Bytes], position: Position) -> Option<Vec<Entry
     entries.iter().map(next).collect()
 }
 
-/// Updates the state from a response of the source `url`, and makes that the source in use. `took` is the duration of the request.
+/// Updates the state from a response of the source `url`, and makes that the source in use. `took` is the
+/// duration of the request.
 fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, took: Duration) {
     let mut state = upstream.state.lock();
     if source.term >= state.term && source.leader != 0 {
@@ -239,7 +243,8 @@ fn use_source(upstream: &Upstream, url: &Url) {
     }
 }
 
-/// Catches up with the log of the source `url`. If the source was promoted and this replica has all data from before, the source's `succession` record is enough. Otherwise a snapshot is fetched.
+/// Catches up with the log of the source `url`. If the source was promoted and this replica has all data from
+/// before, the source's `succession` record is enough. Otherwise a snapshot is fetched.
 async fn catch_up(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -302,7 +307,8 @@ async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
-/// Gets a read index for `readers`. If that takes long, the replica switches to another source, or keeps waiting if it has none.
+/// Gets a read index for `readers`. If that takes long, the replica switches to another source, or keeps
+/// waiting if it has none.
 async fn read(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -336,7 +342,8 @@ async fn read(
     result
 }
 
-/// Forwards the waiting commands in their order. After a failure or a change of source, all requests in flight complete before the next one is sent.
+/// Forwards the waiting commands in their order. After a failure or a change of source, all requests in
+/// flight complete before the next one is sent.
 async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut series = Series::new(host, 0);
     let mut used = Err(Error::TimedOut);
@@ -360,7 +367,8 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
             if source != used {
                 (series, used) = (Series::new(host, 0), source);
             }
-            // Requests overlap only towards a member. A replica relays one request after the other, so more would only queue there.
+            // Requests overlap only towards a member. A replica relays one request after the other, so more
+            // would only queue there.
             series.address(upstream.state.lock().source.as_ref().filter(|source| source.path.is_empty()));
         } else if upstream.source_url().as_ref() != used.as_ref().ok() {
             series.address(None);
@@ -412,7 +420,8 @@ async fn propose(
     result
 }
 
-/// Makes a linearizable read at each interval. Only a round trip to a quorum shows that no entries are missing.
+/// Makes a linearizable read at each interval. Only a round trip to a quorum shows that no entries are
+/// missing.
 async fn probe(host: &impl ReplicaHost, upstream: &Upstream) {
     loop {
         // The sender lives as long as `upstream`.

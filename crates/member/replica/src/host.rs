@@ -62,7 +62,8 @@ pub trait Host: Link {
     /// The applied index.
     fn applied(&self) -> u64;
 
-    /// The term and its leader. The leader is 0 if there is none, or if this process does not keep up with it.
+    /// The term and its leader. The leader is 0 if there is none, or if this process does not keep up with
+    /// it.
     fn leadership(&self) -> (u64, u64);
 
     /// The election timeout, and the time for which a client's request waits.
@@ -77,8 +78,8 @@ pub trait Host: Link {
     /// The connection to this replica's own source, or None for a member.
     fn upstream(&self) -> Option<&Upstream>;
 
-    /// The term of the entry `after` and the committed entries that follow it on disk: as many as fit into `bytes`, and at least
-    /// one if there is one. None if the log begins later.
+    /// The term of the entry `after` and the committed entries that follow it on disk: as many as fit into
+    /// `bytes`, and at least one if there is one. None if the log begins later.
     fn read_log(
         &self,
         after: u64,
@@ -94,13 +95,16 @@ pub trait Host: Link {
 
 /// A replica. [`crate::run`] calls these methods, so they never run in parallel.
 pub trait ReplicaHost: Host {
-    /// Makes entries durable, and then queues them to be applied. Each applied entry must reach [`Feed::push`].
+    /// Makes entries durable, and then queues them to be applied. Each applied entry must reach
+    /// [`Feed::push`].
     fn append(&self, entries: Vec<Entry>) -> impl Future<Output = ()>;
 
-    /// Replaces the state by a snapshot that it fetches with [`crate::download`], and calls [`Feed::skip_to`].
+    /// Replaces the state by a snapshot that it fetches with [`crate::download`], and calls
+    /// [`Feed::skip_to`].
     fn install(&self, url: &str, request: Request) -> impl Future<Output = Result<Position, Error>>;
 
-    /// Durably turns this replica's data into the first state of the promoted cluster, without a snapshot, and calls [`Feed::skip_to`].
+    /// Durably turns this replica's data into the first state of the promoted cluster, without a snapshot,
+    /// and calls [`Feed::skip_to`].
     fn succeed(&self, succession: Succession) -> impl Future<Output = Result<(), Error>>;
 
     /// The memory for entries that are requested and not yet stored.

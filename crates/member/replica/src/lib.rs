@@ -2,23 +2,31 @@
 //!
 //! # Problem
 //!
-//! Each member of a Raft cluster costs the leader work, and a distant one delays elections. Readers and a standby need the
-//! data, and no vote.
+//! Each member of a Raft cluster costs the leader work, and a distant one delays elections. Readers and a
+//! standby need the data, and no vote.
 //!
 //! # Idea
 //!
-//! A replica *pulls*. It requests the entries after its last one from its *source*, a member or another replica, and the source holds the request until there are some. These entries are the *feed*. The source queues nothing for a replica, so a slow replica costs it only a bounded part of its log. A replica that has fallen behind that log fetches a snapshot.
+//! A replica *pulls*. It requests the entries after its last one from its *source*, a member or another
+//! replica, and the source holds the request until there are some. These entries are the *feed*. The source
+//! queues nothing for a replica, so a slow replica costs it only a bounded part of its log. A replica that
+//! has fallen behind that log fetches a snapshot.
 //!
 //! ```text
 //!   member ◀── Feed, Snapshot ──── replica ◀── Feed, Snapshot ──── replica
 //!          ◀── ReadIndex, Propose ─┘ relays ◀── ReadIndex, Propose ─┘
 //! ```
 //!
-//! A write is an encoded log entry with its user's name, as a follower forwards it. The replica responds when that entry comes
-//! back through the feed. A linearizable read gets a read index from a member, and waits until it is applied here. The replica
-//! makes one such read every second: it is *current* while the last successful one began within `--replica-max-lag`.
+//! A write is an encoded log entry with its user's name, as a follower forwards it. The replica responds when
+//! that entry comes back through the feed. A linearizable read gets a read index from a member, and waits
+//! until it is applied here. The replica makes one such read every second: it is *current* while the last
+//! successful one began within `--replica-max-lag`.
 //!
-//! A replica can be *promoted* to the first member of a new cluster. In a planned promotion, the old cluster is first *fenced*, so that it refuses writes, and then *hands over* to the replica. A *failover* is a promotion without the old cluster. The *incarnation* is a random ID of a cluster's history, which changes with each restore, forced start and promotion. The *lineage* is the replicated record of the incarnation, its predecessor and the fence.
+//! A replica can be *promoted* to the first member of a new cluster. In a planned promotion, the old cluster
+//! is first *fenced*, so that it refuses writes, and then *hands over* to the replica. A *failover* is a
+//! promotion without the old cluster. The *incarnation* is a random ID of a cluster's history, which changes
+//! with each restore, forced start and promotion. The *lineage* is the replicated record of the incarnation,
+//! its predecessor and the fence.
 //!
 //! # What a source checks
 //!

@@ -1,7 +1,7 @@
 //! Keeps several requests to a distant source in flight, and makes the source serve them in order.
 //!
-//! Each request has a connection of its own, so they can overtake each other. Its [`Turn`] makes the source wait for the
-//! previous one, and continue the log or the snapshot where that one has ended.
+//! Each request has a connection of its own, so they can overtake each other. Its [`Turn`] makes the source
+//! wait for the previous one, and continue the log or the snapshot where that one has ended.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{pending, poll_fn};
@@ -17,7 +17,9 @@ use crate::upstream::LONGEST_LIMIT;
 use crate::window::{Backlog, Window};
 use crate::wire::{Position, Reason, Refusal, Response, Source, Turn};
 
-/// A sequence of requests whose results are returned in order. The caller attaches a *note* `T` to each request, and gets it back with the result. The requests make progress only in [`Series::next`] and [`Series::drive`].
+/// A sequence of requests whose results are returned in order. The caller attaches a *note* `T` to each
+/// request, and gets it back with the result. The requests make progress only in [`Series::next`] and
+/// [`Series::drive`].
 pub(crate) struct Series<'a, L, T, F> {
     link: &'a L,
     window: Window,
@@ -81,7 +83,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         self.flights.iter().map(|flight| &flight.note)
     }
 
-    /// Completes when the next request may be sent. Never completes if `is_wanted` is false, or if the oldest result must be consumed first.
+    /// Completes when the next request may be sent. Never completes if `is_wanted` is false, or if the oldest
+    /// result must be consumed first.
     pub(crate) fn room(&self, is_wanted: bool) -> impl Future<Output = ()> + use<'a, L, T, F> {
         let link = self.link;
         let most = self.window.connections();
@@ -151,7 +154,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
     pub(crate) position: Position,
-    /// The bytes by which a large entry has exceeded the requested size. The next requests get that much less.
+    /// The bytes by which a large entry has exceeded the requested size. The next requests get that much
+    /// less.
     pub(crate) excess: u64,
     pub(crate) offset: u64,
 }

@@ -12,10 +12,12 @@ use crate::wire::{Call, NextPiece, Position, Reason, Refusal, Reports, Request, 
 
 /// How long a request for entries is held if there are none.
 pub(crate) const HOLD: Duration = Duration::from_millis(500);
-/// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be applied.
+/// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be
+/// applied.
 pub(crate) const MAX_ENTRIES: usize = 2_000;
 const MAX_BYTES: usize = 1 << 20;
-/// The most relays of a request. A request can circle through a loop of replicas before they have noticed the loop.
+/// The most relays of a request. A request can circle through a loop of replicas before they have noticed the
+/// loop.
 const MAX_HOPS: u32 = 64;
 
 /// The advice for a replica whose data differ from those of its source.
@@ -93,7 +95,8 @@ async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> R
         }
         (call @ Call::ReadIndex(()), None) => {
             let response = host.serve_as_member(call).await?;
-            // The replica has only committed entries, and had them before this read round began. A lower read index means that the source has lost some.
+            // The replica has only committed entries, and had them before this read round began. A lower read
+            // index means that the source has lost some.
             if response.read_index < request.position.index {
                 return Err(diverged(request.position));
             }
@@ -162,7 +165,8 @@ async fn snapshot(
     cursor: &mut Cursor,
 ) -> Result<Response, Refusal> {
     if next.transfer == 0 {
-        // The log is kept from now on, because measuring a large state takes a while before its index is known.
+        // The log is kept from now on, because measuring a large state takes a while before its index is
+        // known.
         host.feed().note_position(request.replica, applied(host), host.now());
     }
     let piece = host.read_snapshot(NextPiece { offset: cursor.offset, ..next }).await?;
@@ -195,7 +199,8 @@ async fn feed(
     let bytes = asked.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
     feed.activate(host.now());
     feed.note_position(request.replica, request.position.index, host.now());
-    // A replica's first request has its report. It is not held, so that the replica can use this source at once.
+    // A replica's first request has its report. It is not held, so that the replica can use this source at
+    // once.
     let is_held = waits || replicas.is_empty() || applied(host) < position.index;
     if is_held && applied(host) <= position.index {
         let awaited = (applied(host) + 1).max(position.index);
@@ -217,7 +222,8 @@ async fn feed(
     })
 }
 
-/// Checks that this source has the entry at `position`, and returns those after it: at least one, unless `bytes` is 0.
+/// Checks that this source has the entry at `position`, and returns those after it: at least one, unless
+/// `bytes` is 0.
 async fn entries_after(
     host: &impl Host,
     request: &Request,

@@ -1,8 +1,12 @@
 //! Which sources and other replicas a replica knows, and which source it prefers.
 //!
-//! A replica's sources are those in `--replica-of`. If one of them is a member, all other members come after them, so the replica outlasts the replacement of members. A replica of replicas learns no members, since the failure of its source would otherwise move its load to them. A source that was named as a member comes last while it is not one, so the replica moves with its cluster.
+//! A replica's sources are those in `--replica-of`. If one of them is a member, all other members come after
+//! them, so the replica outlasts the replacement of members. A replica of replicas learns no members, since
+//! the failure of its source would otherwise move its load to them. A source that was named as a member comes
+//! last while it is not one, so the replica moves with its cluster.
 //!
-//! A replica also learns the other direct followers of its sources. A failover queries them, since the sources may be lost.
+//! A replica also learns the other direct followers of its sources. A failover queries them, since the
+//! sources may be lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,9 +19,11 @@ use crate::host::{Error, Host, ReplicaHost};
 use crate::upstream::{SHORTEST_LIMIT, Upstream, Url};
 use crate::wire::{Reason, Refusal, Request, Response};
 
-/// The interval at which a replica queries its sources for their other followers, and tries to return to a better source.
+/// The interval at which a replica queries its sources for their other followers, and tries to return to a
+/// better source.
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
-/// The shortest and the longest pause between two searches for the promoted cluster. Clients wait during the search.
+/// The shortest and the longest pause between two searches for the promoted cluster. Clients wait during the
+/// search.
 const SEARCH_PAUSES: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 
 impl Upstream {
@@ -26,7 +32,8 @@ impl Upstream {
         self.state.lock().learned.rank(&self.named).map(|url| Url::from(url.as_str())).collect()
     }
 
-    /// The peer URLs of the other direct followers of this replica's sources, except those that are sources themselves.
+    /// The peer URLs of the other direct followers of this replica's sources, except those that are sources
+    /// themselves.
     pub fn other_replicas(&self) -> BTreeSet<String> {
         let learned = &self.state.lock().learned;
         let is_source = |url: &String| self.named.contains(url) || learned.members.contains(url);
@@ -48,7 +55,8 @@ impl Upstream {
             learned.record_role(&self.named, url, true);
         }
         members.extend(successor);
-        // A named URL that is not in the member list may still lead to a member, through a tunnel, and be the only way to the cluster. So it counts as a member's until the cluster has moved.
+        // A named URL that is not in the member list may still lead to a member, through a tunnel, and be the
+        // only way to the cluster. So it counts as a member's until the cluster has moved.
         let follows_members = !learned.members.is_empty()
             || self.named.iter().any(|url| members.contains(url) || learned.is_former_member(url));
         if follows_members && !members.is_empty() {
@@ -56,7 +64,8 @@ impl Upstream {
         }
     }
 
-    /// If the cluster has handed over, waits until a source belongs to the promoted cluster, and switches to that source.
+    /// If the cluster has handed over, waits until a source belongs to the promoted cluster, and switches to
+    /// that source.
     pub(crate) async fn turn_to_successor(&self, host: &impl ReplicaHost) {
         self.learn(host);
         if host.lineage().successor().is_some() {
@@ -66,7 +75,8 @@ impl Upstream {
     }
 }
 
-/// Waits until one of `urls` serves the incarnation to which this process's cluster has handed over. `failed` gets each failure.
+/// Waits until one of `urls` serves the incarnation to which this process's cluster has handed over. `failed`
+/// gets each failure.
 pub async fn find_successor(
     host: &impl Host,
     urls: &[std::sync::Arc<str>],
@@ -100,7 +110,8 @@ pub async fn find_successor(
 
 const NO_SUCCESSOR: &str = "does not yet serve the promoted cluster that has replaced the old one";
 
-/// Queries all sources regularly. Learns their other followers, and returns to a better source once it works again, so that failures do not change the tree of replicas permanently.
+/// Queries all sources regularly. Learns their other followers, and returns to a better source once it works
+/// again, so that failures do not change the tree of replicas permanently.
 pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut queried: Option<(Duration, Vec<Url>)> = None;
     loop {

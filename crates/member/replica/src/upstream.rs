@@ -14,7 +14,8 @@ use crate::host::{Error, Host, ReplicaHost};
 use crate::source::describe;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
-/// The bounds of the time for which a source may be silent. The limit follows the duration of requests, and doubles if it was too short.
+/// The bounds of the time for which a source may be silent. The limit follows the duration of requests, and
+/// doubles if it was too short.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
@@ -71,20 +72,23 @@ pub(crate) struct State {
     pub(crate) leader: u64,
     /// The highest read index so far.
     pub(crate) read_index: u64,
-    /// The start and the duration of the last successful linearizable read. The replica has applied all that was committed at that start.
+    /// The start and the duration of the last successful linearizable read. The replica has applied all that
+    /// was committed at that start.
     pub(crate) current_at: Option<(Duration, Duration)>,
     /// The last failure of each source, until it serves the replica again.
     pub(crate) problems: BTreeMap<Url, String>,
-    /// The sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
+    /// The sources that have shown other entries. Their snapshots would replace the replica's history
+    /// unnoticed.
     pub(crate) diverged: BTreeSet<Url>,
-    /// The refusal of a source that has continued with another history, until a source serves the replica again.
+    /// The refusal of a source that has continued with another history, until a source serves the replica
+    /// again.
     pub(crate) disowned: Option<String>,
     pub(crate) limit: Duration,
 }
 
 impl Upstream {
-    /// A replica whose last entry is `position`. `named` are the peer URLs of its sources, best first, and `learned` is
-    /// the last result of [`Upstream::learned`].
+    /// A replica whose last entry is `position`. `named` are the peer URLs of its sources, best first, and
+    /// `learned` is the last result of [`Upstream::learned`].
     pub fn new(named: Vec<String>, learned: LearnedPeers, max_lag: Duration, position: Position) -> Upstream {
         let first =
             Url::from(named.iter().chain(&learned.members).next().expect("a replica has a source").as_str());
@@ -136,13 +140,15 @@ impl Upstream {
         self.current_at().is_some_and(|at| now.saturating_sub(at) < self.max_lag)
     }
 
-    /// Whether commands can reach the log. They need no current replica, only a source that has not reported the loss of its leader.
+    /// Whether commands can reach the log. They need no current replica, only a source that has not reported
+    /// the loss of its leader.
     pub fn can_forward(&self, now: Duration) -> bool {
         let has_leader = self.state.lock().source.as_ref().is_none_or(|source| source.leader != 0);
         self.is_current(now) || has_leader && self.attached.borrow().is_some()
     }
 
-    /// Whether the source in use is sending a snapshot, or has more entries. The link is then busy, and requests are slow.
+    /// Whether the source in use is sending a snapshot, or has more entries. The link is then busy, and
+    /// requests are slow.
     pub(crate) fn is_catching_up(&self) -> bool {
         let is_attached = self.attached.borrow().is_some();
         let state = self.state.lock();
@@ -175,7 +181,9 @@ impl Upstream {
         urls.iter().filter_map(|url| Some(format!("{url} {}", state.problems.get(url)?))).collect()
     }
 
-    /// The reason why this replica's history counts as abandoned: a source has continued with another history, and no other source serves this replica. Silence of the sources neither begins nor ends that state.
+    /// The reason why this replica's history counts as abandoned: a source has continued with another
+    /// history, and no other source serves this replica. Silence of the sources neither begins nor ends that
+    /// state.
     pub fn abandonment(&self) -> Option<String> {
         self.state.lock().learned.abandoned.clone()
     }
@@ -205,7 +213,8 @@ impl Upstream {
         self.has_readers.notify_one();
     }
 
-    /// An index that covers all entries which were committed before this call. None if no leader can be reached.
+    /// An index that covers all entries which were committed before this call. None if no leader can be
+    /// reached.
     pub async fn read_index(&self) -> Option<u64> {
         let (sender, index) = oneshot::channel();
         self.read(move |index| _ = sender.send(index));
@@ -256,7 +265,8 @@ impl Upstream {
         self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, Url::clone(next)) != *next);
     }
 
-    /// Waits briefly for a source. After a handover it waits for the successor, so that clients see a pause and no error.
+    /// Waits briefly for a source. After a handover it waits for the successor, so that clients see a pause
+    /// and no error.
     pub(crate) async fn source(&self, host: &impl Host) -> Result<Url, Error> {
         let mut attached = self.attached.subscribe();
         let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|url| url.clone()) };
@@ -271,7 +281,9 @@ impl Upstream {
         at.ok_or_else(|| Error::Unreachable("this replica is not connected to any source".to_owned()))
     }
 
-    /// Sends a request to the source `url`, and cancels it if the replica switches to another source. Commands get more time then, since they cannot be repeated without a response. The feed detects a silent source, so other calls wait as long as a client does.
+    /// Sends a request to the source `url`, and cancels it if the replica switches to another source.
+    /// Commands get more time then, since they cannot be repeated without a response. The feed detects a
+    /// silent source, so other calls wait as long as a client does.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
@@ -295,7 +307,8 @@ impl Upstream {
         };
         let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
-        // The source still belongs to the cluster that this replica's cluster has replaced. It cannot know that, so its own refusal would give wrong advice.
+        // The source still belongs to the cluster that this replica's cluster has replaced. It cannot know
+        // that, so its own refusal would give wrong advice.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
             return Err(Error::Refused(Refusal::new(
                 Reason::Unavailable,
@@ -311,7 +324,8 @@ impl Upstream {
     }
 }
 
-/// Whether a refusal shows that `source` has continued without the history of the replica `own`. A refusal from the cluster that a failover has replaced does not count.
+/// Whether a refusal shows that `source` has continued without the history of the replica `own`. A refusal
+/// from the cluster that a failover has replaced does not count.
 fn shows_other_history(own: &Source, source: &Source, refusal: &Refusal) -> bool {
     let is_other = (source.cluster_id, source.incarnation) != (own.cluster_id, own.incarnation);
     let is_replaced = own.predecessor != 0 && own.predecessor == source.incarnation;

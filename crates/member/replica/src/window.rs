@@ -1,26 +1,33 @@
-//! Decides how many requests to a source are in flight, how many bytes each asks for, and when the next one is sent.
+//! Decides how many requests to a source are in flight, how many bytes each asks for, and when the next one
+//! is sent.
 //!
-//! The *width* is the number of requests that the round-trip time makes worthwhile: one for a near source, and more for a distant one.
+//! The *width* is the number of requests that the round-trip time makes worthwhile: one for a near source,
+//! and more for a distant one.
 
 use std::time::Duration;
 
 /// The most requests in flight.
 const MAX_WIDTH: u32 = 8;
-/// The number of widths by which later responses may be ahead of the oldest one, so that a slow connection does not stop the others.
+/// The number of widths by which later responses may be ahead of the oldest one, so that a slow connection
+/// does not stop the others.
 const AHEAD: usize = 3;
-/// The shortest time between two requests in flight. A near source gets one at a time, which costs it the least.
+/// The shortest time between two requests in flight. A near source gets one at a time, which costs it the
+/// least.
 const MIN_GAP: Duration = Duration::from_millis(5);
 /// The shortest time between two requests to a near source under load, so that it responds to few of them.
 const PACE: Duration = Duration::from_millis(3);
-/// If the source holds a request for longer than this, too many are open. TCP falls back to slow start on a connection that is idle for 200 ms.
+/// If the source holds a request for longer than this, too many are open. TCP falls back to slow start on a
+/// connection that is idle for 200 ms.
 const SHORT_HOLD: Duration = Duration::from_millis(40);
 /// The bytes that the first request asks for, the fewest, and the most.
 const FIRST_BYTES: usize = 256 << 10;
 const MIN_BYTES: usize = 32 << 10;
 const MAX_BYTES: usize = 1 << 20;
-/// Later requests ask for as many bytes as arrive in this time, so that a slow link has room for reads and renewals.
+/// Later requests ask for as many bytes as arrive in this time, so that a slow link has room for reads and
+/// renewals.
 const PIECE_TIME: Duration = Duration::from_secs(2);
-/// The bytes that a link must carry in [`PIECE_TIME`] for each connection. If more connections share it, TCP leaves some of them silent for many seconds, as if their source was lost.
+/// The bytes that a link must carry in [`PIECE_TIME`] for each connection. If more connections share it, TCP
+/// leaves some of them silent for many seconds, as if their source was lost.
 const SHARE: usize = 128 << 10;
 
 /// What a response shows about the data that its source has left.
@@ -34,7 +41,8 @@ pub(crate) enum Backlog {
     Remains,
 }
 
-/// The rules for one series of requests. A request is *open* from its sending until its response is processed.
+/// The rules for one series of requests. A request is *open* from its sending until its response is
+/// processed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     /// The most bytes that all open requests ask for together.
@@ -45,7 +53,8 @@ pub(crate) struct Window {
     round_trip: Option<Duration>,
     bytes: usize,
     backlog: Backlog,
-    /// Whether the source has much more data. After a short response, the remaining data has only just arrived at the source.
+    /// Whether the source has much more data. After a short response, the remaining data has only just
+    /// arrived at the source.
     is_far_behind: bool,
     /// The number of open requests that the source has work for.
     wanted: usize,
@@ -72,16 +81,18 @@ impl Window {
 
     /// Records a response with `size` bytes of data. `open` is the number of requests that are still open.
     pub(crate) fn receive(&mut self, took: Duration, size: usize, backlog: Backlog, open: usize) {
-        // The fastest request estimates the round trip. A route can become longer, so slower requests raise the estimate a little,
-        // as far as that allows more overlap.
+        // The fastest request estimates the round trip. A route can become longer, so slower requests raise
+        // the estimate a little, as far as that allows more overlap.
         let raise = |before: Duration| (before + MIN_GAP / 3).min(MAX_WIDTH * MIN_GAP).max(before).min(took);
         let round_trip = *self.round_trip.insert(self.round_trip.map_or(took, raise));
         if size > 0 {
             self.bytes = (size as f64 * PIECE_TIME.div_duration_f64(took)) as usize;
             let used = self.connections().min(open + 1);
-            // A quick response may have been too short to show the link's capacity, so it never lowers the number of connections.
+            // A quick response may have been too short to show the link's capacity, so it never lowers the
+            // number of connections.
             let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
-            // One connection more than the measured rate fills, since on a long or lossy link each connection is slow by itself.
+            // One connection more than the measured rate fills, since on a long or lossy link each connection
+            // is slow by itself.
             self.shares = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
         } else if backlog == Backlog::Unknown {
             self.shares = usize::MAX;
@@ -90,7 +101,8 @@ impl Window {
         self.is_far_behind = backlog == Backlog::Remains && !(1..FIRST_BYTES / 2).contains(&size);
         self.wanted = match backlog {
             Backlog::Unknown | Backlog::Remains => usize::MAX,
-            // A prompt response with entries allows one more open request than before it, and any other one fewer.
+            // A prompt response with entries allows one more open request than before it, and any other one
+            // fewer.
             Backlog::Sent(1..) if took < round_trip + SHORT_HOLD => open + 2,
             Backlog::Sent(_) => open.max(1),
         };
@@ -111,7 +123,8 @@ impl Window {
         self.bytes.min(self.memory / self.most_open()).clamp(MIN_BYTES, MAX_BYTES)
     }
 
-    /// The time between the last request and the next one. `None` if one of the `open` ones must be processed first.
+    /// The time between the last request and the next one. `None` if one of the `open` ones must be processed
+    /// first.
     pub(crate) fn gap(&self, open: usize) -> Option<Duration> {
         (open < self.wanted.min(self.most_open())).then(|| match (open, self.backlog) {
             // A single entry is probably that of a client who waits for it.
@@ -136,7 +149,8 @@ mod tests {
 
     #[test]
     fn responses_decide_the_width_the_size_and_the_gap() {
-        // Responses with their milliseconds and KiB; the open requests; and the width, KiB and gap in milliseconds that follow.
+        // Responses with their milliseconds and KiB; the open requests; and the width, KiB and gap in
+        // milliseconds that follow.
         #[rustfmt::skip]
         let cases: [(&str, &[_], _, _); 18] = [
             ("the first request is sent at once", &[], 0, (1, 256, Some(0))),

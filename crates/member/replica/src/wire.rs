@@ -1,4 +1,5 @@
-//! The requests of replicas and the responses of their sources. Both are protobuf, after one byte that names the compression.
+//! The requests of replicas and the responses of their sources. Both are protobuf, after one byte that names
+//! the compression.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -19,9 +20,11 @@ const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
 /// Shorter messages are not compressed.
 const SHORT: usize = 1 << 10;
-/// The size of the sample that is deflated before a long message. Deflating encrypted or compressed values gains nothing, and is slower than a link.
+/// The size of the sample that is deflated before a long message. Deflating encrypted or compressed values
+/// gains nothing, and is slower than a link.
 const SAMPLE: usize = 32 << 10;
-/// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes` admits.
+/// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes`
+/// admits.
 pub const LONGEST: usize = 2 << 30;
 
 /// Encodes and compresses a message.
@@ -70,7 +73,8 @@ pub struct Request {
     /// The replica's last entry.
     #[prost(message, required, tag = "4")]
     pub position: Position,
-    /// The number of replicas that have relayed the request. With `promoted`: 1 if the receiver must not pass it on.
+    /// The number of replicas that have relayed the request. With `promoted`: 1 if the receiver must not pass
+    /// it on.
     #[prost(uint32, tag = "5")]
     pub hops: u32,
     /// Without a call: the name of the replica, which is about to be promoted without a fence.
@@ -96,10 +100,12 @@ pub struct Turn {
     /// The number of requests before this one.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// Whether the previous request was still in flight. This one then continues it, whatever its own position or offset is.
+    /// Whether the previous request was still in flight. This one then continues it, whatever its own
+    /// position or offset is.
     #[prost(bool, tag = "3")]
     pub waits: bool,
-    /// The ID of the only process that may serve the request, since a load balancer can lead to several. 0 before any has responded.
+    /// The ID of the only process that may serve the request, since a load balancer can lead to several. 0
+    /// before any has responded.
     #[prost(fixed64, tag = "4")]
     pub source: u64,
     /// The bytes of entries that the replica wants.
@@ -127,7 +133,8 @@ impl Position {
         Position { index: entry.index.0, term: entry.term.0, checksum: Some(crc32c::crc32c(&entry.data)) }
     }
 
-    /// Whether two positions can be the same entry. Terms alone repeat in a cluster that was rolled back to an older disk.
+    /// Whether two positions can be the same entry. Terms alone repeat in a cluster that was rolled back to
+    /// an older disk.
     pub(crate) fn matches(self, other: Position) -> bool {
         let checksums = self.checksum.zip(other.checksum);
         (self.index, self.term) == (other.index, other.term)
@@ -185,7 +192,8 @@ pub struct Hash {
     /// The checksums of users, roles, leases and members, by index.
     #[prost(btree_map = "uint64, fixed64", tag = "5")]
     pub states: BTreeMap<u64, u64>,
-    /// Whether the source knows that equal histories cannot give another hash, as they can for an empty, compacted store.
+    /// Whether the source knows that equal histories cannot give another hash, as they can for an empty,
+    /// compacted store.
     #[prost(bool, tag = "6")]
     pub is_unambiguous: bool,
 }
@@ -281,7 +289,8 @@ pub struct Response {
     /// The member's check of a replica before its promotion.
     #[prost(message, optional, tag = "11")]
     pub replica_check: Option<ReplicaCheck>,
-    /// Without a call, for a replica of the source's incarnation: the peer URLs of the source's direct followers.
+    /// Without a call, for a replica of the source's incarnation: the peer URLs of the source's direct
+    /// followers.
     #[prost(string, repeated, tag = "12")]
     pub followers: Vec<String>,
 }
@@ -304,7 +313,8 @@ pub struct Source {
     /// [`apply::Lineage::is_continuous`].
     #[prost(bool, tag = "5")]
     pub is_continuous: bool,
-    /// The IDs of the replicas through which this source gets entries, and its own ID if it is a replica. Empty for a member.
+    /// The IDs of the replicas through which this source gets entries, and its own ID if it is a replica.
+    /// Empty for a member.
     #[prost(fixed64, repeated, tag = "6")]
     pub path: Vec<u64>,
     /// The newest term that it knows.
@@ -363,7 +373,8 @@ pub struct Refusal {
     /// The explanation for operators. It follows the URL of the source.
     #[prost(string, tag = "2")]
     pub text: String,
-    /// For a replica of the cluster that the source's promotion has replaced: the [`apply::Succession`] as JSON, which can replace a snapshot.
+    /// For a replica of the cluster that the source's promotion has replaced: the [`apply::Succession`] as
+    /// JSON, which can replace a snapshot.
     #[prost(bytes = "bytes", tag = "3")]
     pub succession: Bytes,
 }

@@ -1,8 +1,12 @@
 //! `--access-log`: who did what to which keys.
 //!
-//! **Problem.** An operator needs to know who has deleted a key, and neither the store nor the server log records that.
+//! **Problem.** An operator needs to know who has deleted a key, and neither the store nor the server log
+//! records that.
 //!
-//! **Idea.** Each RPC produces an [`AccessEntry`], which `grpc` fills in with the caller. Keys that are deleted by the expiry of a lease have no caller, so the leader logs these deletions. Entries contain no values, passwords or tokens. The binary formats the entries and writes them on a thread of its own, so that no request waits for a disk.
+//! **Idea.** Each RPC produces an [`AccessEntry`], which `grpc` fills in with the caller. Keys that are
+//! deleted by the expiry of a lease have no caller, so the leader logs these deletions. Entries contain no
+//! values, passwords or tokens. The binary formats the entries and writes them on a thread of its own, so
+//! that no request waits for a disk.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -95,7 +99,8 @@ pub const EXPIRED: &str = "lease-expired";
 const EXPIRED_KEYS_PER_ENTRY: usize = 10_000;
 
 impl AccessLog {
-    /// Logs the keys that an applied entry has deleted, if the entry revokes an expired lease. `data` is the entry's payload.
+    /// Logs the keys that an applied entry has deleted, if the entry revokes an expired lease. `data` is the
+    /// entry's payload.
     pub(crate) fn expired(&self, data: &[u8], applied: &Applied, took: Duration) {
         // A client's revocation has a request ID, and the RPC that waits for it logs it.
         if applied.op != Op::LeaseRevoke || applied.id != 0 {

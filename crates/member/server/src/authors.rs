@@ -1,6 +1,8 @@
 //! Which client wrote which revision, for `cairn log`.
 //!
-//! The Raft log does not contain client addresses. So each member remembers the authors of the writes that it served, and queries its peers for the others (`calls::authors`). The memory is bounded, and lost at a restart; the access log is the durable record.
+//! The Raft log does not contain client addresses. So each member remembers the authors of the writes that it
+//! served, and queries its peers for the others (`calls::authors`). The memory is bounded, and lost at a
+//! restart; the access log is the durable record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -72,7 +74,9 @@ impl Authors {
         self.revoked(revision, 0, writer);
     }
 
-    /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys, another client has created that revision. So the record counts only if `lease_ends` has the same lease at that revision.
+    /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys,
+    /// another client has created that revision. So the record counts only if `lease_ends` has the same lease
+    /// at that revision.
     pub fn revoked(&self, revision: i64, lease: i64, writer: Writer<'_>) {
         let cut = |name: &[u8]| name.len().min(NAME_BYTES);
         let user = writer.user.as_bytes();
@@ -95,13 +99,15 @@ impl Authors {
         insert(&mut records.writes, revision, Write { client, revoked: lease });
     }
 
-    /// Records a [`LeaseEnd`] if an applied entry has revoked a lease with keys. `data` is the entry's payload.
+    /// Records a [`LeaseEnd`] if an applied entry has revoked a lease with keys. `data` is the entry's
+    /// payload.
     pub(crate) fn applied(&self, data: &[u8], applied: &Applied) {
         if applied.op == Op::LeaseRevoke
             && let Some((revision, _)) = applied.events.as_ref().filter(|(_, events)| !events.is_empty())
             && let Some(revoke) = InternalRaftRequest::decode(data).ok().and_then(|entry| entry.lease_revoke)
         {
-            // Cairn proposes an expiry without a request ID. etcd gives its expiries an ID, so they count as a client's revocations.
+            // Cairn proposes an expiry without a request ID. etcd gives its expiries an ID, so they count as
+            // a client's revocations.
             let end = LeaseEnd { lease: revoke.id, has_expired: applied.id == 0 };
             insert(&mut self.0.lock().lease_ends, *revision, end);
         }

@@ -1,6 +1,8 @@
-//! The threads of background jobs. The jobs [throttle themselves](backend::pace) so that clients get the disk and the processor first.
+//! The threads of background jobs. The jobs [throttle themselves](backend::pace) so that clients get the disk
+//! and the processor first.
 //!
-//! The threads have the normal scheduling priority. With a lower priority, backups fall minutes behind on a busy machine, and a job that holds a lock delays the requests that need it.
+//! The threads have the normal scheduling priority. With a lower priority, backups fall minutes behind on a
+//! busy machine, and a job that holds a lock delays the requests that need it.
 
 use std::io;
 
@@ -15,10 +17,12 @@ use crate::spawn;
 /// Limits how many jobs that read or rewrite the whole store run at the same time. Further jobs wait.
 static STORE_JOBS: Semaphore = Semaphore::const_new(8);
 
-/// Limits how many reports are produced at the same time, so that a file system that hangs occupies few threads.
+/// Limits how many reports are produced at the same time, so that a file system that hangs occupies few
+/// threads.
 static REPORTS: Semaphore = Semaphore::const_new(8);
 
-/// Frees the space of removed files in steps, on a thread of its own. A disk needs half a second to free a gibibyte, during which the caller could neither acknowledge entries nor send heartbeats.
+/// Frees the space of removed files in steps, on a thread of its own. A disk needs half a second to free a
+/// gibibyte, during which the caller could neither acknowledge entries nor send heartbeats.
 pub(crate) fn free(pace: Pace, files: Vec<Box<dyn DiskFile>>) {
     if files.is_empty() {
         return;
@@ -60,7 +64,8 @@ pub async fn run<T: Send + 'static>(
     result.await.map_err(|_| interrupted())
 }
 
-/// Runs short work on a thread that may block, for a caller on a shard. Shards must not access files, or take locks that background jobs hold. A panic of the work is resumed in the caller.
+/// Runs short work on a thread that may block, for a caller on a shard. Shards must not access files, or take
+/// locks that background jobs hold. A panic of the work is resumed in the caller.
 pub(crate) async fn with_files<T: Send + 'static>(
     member: &Member,
     work: impl FnOnce(&Member) -> T + Send + 'static,
@@ -74,7 +79,8 @@ pub(crate) async fn with_files<T: Send + 'static>(
     }
 }
 
-/// Produces a report for a client, such as the metrics, on a thread that may block. Reloads the TLS files first, so that the report shows the current certificates.
+/// Produces a report for a client, such as the metrics, on a thread that may block. Reloads the TLS files
+/// first, so that the report shows the current certificates.
 pub async fn report<T: Send + 'static>(
     member: &Member,
     work: impl FnOnce(&Member) -> T + Send + 'static,

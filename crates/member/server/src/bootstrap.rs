@@ -1,14 +1,24 @@
 //! Opens the data directory of a member, or creates it.
 //!
-//! [`controllers::startup`] has the steps of a start. This module gives them access to the files, and checks the directories.
+//! [`controllers::startup`] has the steps of a start. This module gives them access to the files, and checks
+//! the directories.
 //!
-//! The term and the vote are synced before any response that depends on them is sent. A member whose log is shorter than what it once acknowledged would break Raft's safety. So a member with a wiped disk does not come back under the same ID: it is removed and added again, and its peers refuse it until then ([`controllers::identity`]).
+//! The term and the vote are synced before any response that depends on them is sent. A member whose log is
+//! shorter than what it once acknowledged would break Raft's safety. So a member with a wiped disk does not
+//! come back under the same ID: it is removed and added again, and its peers refuse it until then
+//! ([`controllers::identity`]).
 //!
-//! Every member executes an entry in the same way, or not at all. This version may be unable to read an entry: an entry type, a request or a membership change of a later version, or a higher cluster version. The member then stops before that entry and logs it. A later version continues from there.
+//! Every member executes an entry in the same way, or not at all. This version may be unable to read an
+//! entry: an entry type, a request or a membership change of a later version, or a higher cluster version.
+//! The member then stops before that entry and logs it. A later version continues from there.
 //!
-//! A failed write or sync stops the process and is never retried. The only exception is the preparation of the WAL's next segment: if that fails, the current segment grows until a retry succeeds.
+//! A failed write or sync stops the process and is never retried. The only exception is the preparation of
+//! the WAL's next segment: if that fails, the current segment grows until a retry succeeds.
 //!
-//! A process that restarts without a reboot cannot know which unsynced writes in the page cache have reached the disk. So the WAL writes its last batch again, and syncs it, before it trusts what it reads. redb has no such step: if the sync of a flush fails, the process restarts without a reboot, and the power then fails, redb's file may not open. The member then refuses to start, and logs the reason.
+//! A process that restarts without a reboot cannot know which unsynced writes in the page cache have reached
+//! the disk. So the WAL writes its last batch again, and syncs it, before it trusts what it reads. redb has
+//! no such step: if the sync of a flush fails, the process restarts without a reboot, and the power then
+//! fails, redb's file may not open. The member then refuses to start, and logs the reason.
 
 pub(crate) mod conversion;
 pub(crate) mod db_hard_link;
@@ -144,7 +154,8 @@ pub(crate) fn file_time(time: i64) -> String {
     backup::time_text(time).replace(':', "")
 }
 
-/// Returns the contents of an optional file. If the file is damaged or unreadable, logs a warning and returns None.
+/// Returns the contents of an optional file. If the file is damaged or unreadable, logs a warning and returns
+/// None.
 pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
     read.inspect_err(|error| {
         tracing::warn!(
@@ -160,7 +171,8 @@ pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
 /// What decides the order of a process's entries: Raft on a member, and the source on a replica.
 pub(crate) enum Ordering {
     Raft(Box<Node>),
-    /// The replica's source decides. The fields are the entries of the WAL that are not applied yet, and the position of the last entry on disk.
+    /// The replica's source decides. The fields are the entries of the WAL that are not applied yet, and the
+    /// position of the last entry on disk.
     Source(Vec<Entry>, Position),
 }
 
@@ -172,7 +184,8 @@ pub struct Opened {
     pub stored: StoredMember,
     /// What the data directory records besides the database and the WAL.
     pub state: MemberState,
-    /// The IDs of data directories that the member presents to its peers, which detect an emptied disk by them.
+    /// The IDs of data directories that the member presents to its peers, which detect an emptied disk by
+    /// them.
     pub directory_ids: DirectoryIds,
     /// True at the first start of a member.
     pub is_new: bool,
@@ -190,7 +203,8 @@ fn create_and_lock(dir: &DataDir) -> Result<Box<dyn Guard>, StartError> {
     Ok(lock)
 }
 
-/// Closes the database after a failed start. redb writes while it closes, and panics at some damaged pages. That panic must not hide the error of the start.
+/// Closes the database after a failed start. redb writes while it closes, and panics at some damaged pages.
+/// That panic must not hide the error of the start.
 struct CloseGuard(Option<Backend>);
 
 impl Drop for CloseGuard {
@@ -232,7 +246,8 @@ pub fn open(config: &Config) -> Result<Opened, StartError> {
     Ok(Opened { backend, stored, state, directory_ids, is_new, remotes, lock })
 }
 
-/// Opens the database into `closing`, and reads or creates the WAL. Also returns the members that a new log does not name yet.
+/// Opens the database into `closing`, and reads or creates the WAL. Also returns the members that a new log
+/// does not name yet.
 fn open_stored(
     config: &Config,
     closing: &mut CloseGuard,
@@ -252,7 +267,8 @@ fn open_stored(
     Ok((stored, files.remotes))
 }
 
-/// Opens a member that has its data, for a step before its start. The database is closed afterwards, without a flush.
+/// Opens a member that has its data, for a step before its start. The database is closed afterwards, without
+/// a flush.
 fn with_stored<T>(
     config: &Config,
     step: impl FnOnce(&Backend, &mut StoredMember) -> Result<T, StartError>,
@@ -316,7 +332,8 @@ pub(crate) fn replay(
         .map_err(|error| startup_error(config, error))
 }
 
-/// For a replica that joins its cluster as a member and keeps its data: gets its member ID, and writes the files of a first start, except the WAL.
+/// For a replica that joins its cluster as a member and keeps its data: gets its member ID, and writes the
+/// files of a first start, except the WAL.
 pub(crate) fn prepare_join(config: &Config) -> Result<FirstLog, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let first = files.prepare_first_start().map_err(|error| error.into_start_error(config))?;
@@ -408,7 +425,8 @@ impl DataDirectory for MemberFiles<'_> {
     }
 }
 
-/// Writes a README that explains how to make a backup, for an operator who looks for etcd's `member/snap/db`. Errors are ignored, so that a member starts on a full disk.
+/// Writes a README that explains how to make a backup, for an operator who looks for etcd's `member/snap/db`.
+/// Errors are ignored, so that a member starts on a full disk.
 fn write_readme(dir: &DataDir) {
     const README: &str = "These are the files of a Cairn member. A copy of them is not a backup, and etcd \
         cannot read them.\n\
@@ -418,8 +436,8 @@ fn write_readme(dir: &DataDir) {
     }
 }
 
-/// Installs a snapshot that has a record in the log and is not in the store yet. Then removes all other files of
-/// snapshots.
+/// Installs a snapshot that has a record in the log and is not in the store yet. Then removes all other files
+/// of snapshots.
 fn finish_install(
     config: &Config,
     backend: &Backend,
@@ -478,7 +496,9 @@ pub(crate) fn backend_options(config: &Config) -> Options {
     }
 }
 
-/// Syncs the ancestors of a new member's directory, so that a power cut cannot lose synced files together with their directory. Only a failure at the parent is an error: the directories further up may belong to other users.
+/// Syncs the ancestors of a new member's directory, so that a power cut cannot lose synced files together
+/// with their directory. Only a failure at the parent is an error: the directories further up may belong to
+/// other users.
 fn sync_above(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     let named = |dir: &Path| if dir.as_os_str().is_empty() { PathBuf::from(".") } else { dir.to_owned() };
     for (distance, above) in dir.ancestors().skip(1).map(named).enumerate() {

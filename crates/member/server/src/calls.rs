@@ -1,4 +1,5 @@
-//! Routes the HTTP requests that arrive on the peer port, except Raft's messages, which [`peer`] handles. The requests between controllers are implemented in [`controllers::calls`].
+//! Routes the HTTP requests that arrive on the peer port, except Raft's messages, which [`peer`] handles. The
+//! requests between controllers are implemented in [`controllers::calls`].
 
 pub(crate) mod authors;
 pub(crate) mod leases;
@@ -26,7 +27,8 @@ const MAX_WAITING: usize = 1024;
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-/// Serves the peer ports until the member stops. Each request that is not Raft's runs in a task of its own, on the calling thread's runtime.
+/// Serves the peer ports until the member stops. Each request that is not Raft's runs in a task of its own,
+/// on the calling thread's runtime.
 pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
     let (sender, mut requests) = mpsc::channel::<Other>(MAX_WAITING);
     for listener in listeners {
@@ -86,7 +88,8 @@ async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Byte
     }
 }
 
-/// Identifies the sender of a request. The token is checked only if it can decide the access, since the check may need a read round.
+/// Identifies the sender of a request. The token is checked only if it can decide the access, since the check
+/// may need a read round.
 async fn caller(member: &Member, route: Route, request: &Request<Bytes>) -> Caller {
     let caller = peer::caller(request);
     let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());

@@ -1,4 +1,5 @@
-//! Reloads the member's certificates, and reports on them. The reports describe the certificates that handshakes use. After a failed reload, these differ from the files.
+//! Reloads the member's certificates, and reports on them. The reports describe the certificates that
+//! handshakes use. After a failed reload, these differ from the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +19,11 @@ pub(crate) async fn reload(member: &Member) {
     }
 }
 
-/// The error of a revocation list that the member has never been able to read. The member is not ready while there is such an error, so that a rollout stops at this member.
+/// The error of a revocation list that the member has never been able to read. The member is not ready while
+/// there is such an error, so that a rollout stops at this member.
 ///
-/// A list that breaks later does not count: that can happen to all members at once, and their open connections still work.
+/// A list that breaks later does not count: that can happen to all members at once, and their open
+/// connections still work.
 pub async fn unread_revocation_list(member: &Member) -> Option<String> {
     for (port, server) in &member.config().certificates {
         if let Some(why) = server.unread_list().await {
@@ -40,7 +43,8 @@ pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
     of_ports.chain(config.peer_tls.weakness()).chain(of_tokens).collect()
 }
 
-/// How the member's own peer port would classify the member's certificate: as a peer's, as a client's, or as no proof at all.
+/// How the member's own peer port would classify the member's certificate: as a peer's, as a client's, or as
+/// no proof at all.
 pub(crate) fn own(member: &Member) -> Certificate {
     let config = member.config();
     let cluster = member.cluster();

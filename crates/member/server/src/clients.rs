@@ -1,6 +1,7 @@
 //! The open connections of clients with their watches, for `cairn clients`.
 //!
-//! A connection is listed for as long as its [`OpenConnection`] exists. No lock of this module is held while a shard is locked.
+//! A connection is listed for as long as its [`OpenConnection`] exists. No lock of this module is held while
+//! a shard is locked.
 
 mod certificates;
 
@@ -30,7 +31,8 @@ const KEY_BYTES: usize = 256;
 /// The watchers that are visited while a shard is locked once.
 const WATCHERS_PER_STEP: usize = 1_024;
 
-/// For how long a report that a client does not read stays valid. The memory budget is polled for such clients every five seconds.
+/// For how long a report that a client does not read stays valid. The memory budget is polled for such
+/// clients every five seconds.
 const UNREAD_VALIDITY: Duration = Duration::from_secs(6);
 
 /// The connections of a member.
@@ -62,7 +64,8 @@ struct ConnectionState {
     user: Box<str>,
     user_agent: Box<str>,
     streams: BTreeMap<StreamKey, SharedShard>,
-    /// When the client was last found with an unread response, and for how many seconds it had not read by then.
+    /// When the client was last found with an unread response, and for how many seconds it had not read by
+    /// then.
     unread: Option<(Duration, u32)>,
 }
 
@@ -146,7 +149,8 @@ impl OpenConnection {
         WatchRegistration(Arc::clone(self), key)
     }
 
-    /// Describes the connection and its watches of keys in `range`. Lists the `limit` watches that are furthest behind, and stops counting after about `most_visited` watches.
+    /// Describes the connection and its watches of keys in `range`. Lists the `limit` watches that are
+    /// furthest behind, and stops counting after about `most_visited` watches.
     pub fn describe(
         &self,
         member: &Member,
@@ -203,9 +207,11 @@ impl OpenConnection {
 struct FoundWatches {
     limit: usize,
     count: i64,
-    /// The first unsent revision and the keys of each kept watch. The revision is [`i64::MAX`] for a watch that is current.
+    /// The first unsent revision and the keys of each kept watch. The revision is [`i64::MAX`] for a watch
+    /// that is current.
     furthest: Vec<(i64, KeyRange)>,
-    /// Set once the list is full: a further watch is kept only if its first unsent revision is lower than this.
+    /// Set once the list is full: a further watch is kept only if its first unsent revision is lower than
+    /// this.
     cutoff: Option<i64>,
 }
 

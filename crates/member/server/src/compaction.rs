@@ -1,4 +1,5 @@
-//! The thread that runs [`controllers::compaction::compactor`], which removes compacted rows from the database. The submodules manage the free space that this leaves, and the room for kept history.
+//! The thread that runs [`controllers::compaction::compactor`], which removes compacted rows from the
+//! database. The submodules manage the free space that this leaves, and the room for kept history.
 
 pub(crate) mod defragment;
 pub(crate) mod free_space;
@@ -53,7 +54,9 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
             NextStep::AfterThrottle | NextStep::AfterSleep => std::thread::sleep(pause),
             NextStep::OnRequest => {
                 member.compaction.wait_for_request();
-                // The compaction is flushed before its hash is computed, because a start does not hash a compaction that it finds in the database. So a hash that has crashed the process is not repeated.
+                // The compaction is flushed before its hash is computed, because a start does not hash a
+                // compaction that it finds in the database. So a hash that has crashed the process is not
+                // repeated.
                 if member.compaction.progress.is_due(member.store().compact_revision()) {
                     member.backend().flush_all().map_err(Failure::Backend)?;
                 }

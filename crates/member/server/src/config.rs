@@ -1,7 +1,7 @@
 //! The settings of a member. The binary fills them from flags, environment and YAML.
 //!
-//! A new flag is a row in the table of flags (`settings/flags/table.rs`) and a field with the same name and default,
-//! here or in [`ControllerSettings`].
+//! A new flag is a row in the table of flags (`settings/flags/table.rs`) and a field with the same name and
+//! default, here or in [`ControllerSettings`].
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,7 +37,8 @@ pub enum Compression {
     Zstd,
 }
 
-/// The settings of one member. Most fields have the name and the default of their flag. A field with `#[serde(skip)]` has no single flag, and the binary sets it.
+/// The settings of one member. Most fields have the name and the default of their flag. A field with
+/// `#[serde(skip)]` has no single flag, and the binary sets it.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct Config {
@@ -61,9 +62,11 @@ pub struct Config {
     pub is_named_etcd: bool,
     /// `--restore-if-empty`: restore the newest backup instead of creating an empty cluster.
     pub restore_if_empty: bool,
-    /// `--allow-empty-start`: create an empty cluster even if `--backup-url` has backups of this cluster with data.
+    /// `--allow-empty-start`: create an empty cluster even if `--backup-url` has backups of this cluster with
+    /// data.
     pub allow_empty_start: bool,
-    /// `--ignore-unreadable-backups`: let a forced start, a promotion or a first start go on although the backups cannot be read.
+    /// `--ignore-unreadable-backups`: let a forced start, a promotion or a first start go on although the
+    /// backups cannot be read.
     pub ignore_unreadable_backups: bool,
     /// `--v2-deprecation`: any stage but `write-only` lets a conversion drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
@@ -86,7 +89,8 @@ pub struct Config {
     #[serde(skip)]
     #[default(Duration::from_secs(1))]
     pub bootstrap_timeout: Duration,
-    /// The time that a member waits for its cluster at the start, before it serves probes and Cairn's commands.
+    /// The time that a member waits for its cluster at the start, before it serves probes and Cairn's
+    /// commands.
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub ready_timeout: Duration,
@@ -114,16 +118,18 @@ pub struct Config {
     #[serde(rename = "compaction-sleep-interval")]
     #[default(Duration::from_millis(10))]
     pub compaction_sleep: Duration,
-    /// The interval at which the free space in the store's file is checked. There is no flag for it; tests check more
-    /// often.
+    /// The interval at which the free space in the store's file is checked. There is no flag for it; tests
+    /// check more often.
     #[serde(skip)]
     #[default(Config::SPACE_INTERVAL)]
     pub space_interval: Duration,
-    /// The feature gate `WatchProgressBursts`: a progress request is followed by notifications for a short time.
+    /// The feature gate `WatchProgressBursts`: a progress request is followed by notifications for a short
+    /// time.
     #[serde(skip)]
     #[default(true)]
     pub progress_bursts: bool,
-    /// `--scrub-interval`: the shortest time between two background checks of the store and the WAL; zero means never.
+    /// `--scrub-interval`: the shortest time between two background checks of the store and the WAL; zero
+    /// means never.
     #[default(Duration::from_secs(30))]
     pub scrub_interval: Duration,
     /// `--compression`.
@@ -140,7 +146,8 @@ pub struct Config {
     #[serde(rename = "warning-unary-request-duration")]
     #[default(Duration::from_millis(300))]
     pub warning_request: Duration,
-    /// The interval at which the remaining time of long leases is checkpointed. After a leader change, a lease can outlast its TTL by up to this time. There is no flag for it, as in etcd.
+    /// The interval at which the remaining time of long leases is checkpointed. After a leader change, a
+    /// lease can outlast its TTL by up to this time. There is no flag for it, as in etcd.
     #[serde(skip)]
     #[default(Config::CHECKPOINT_INTERVAL)]
     pub checkpoint_interval: Duration,
@@ -160,10 +167,12 @@ pub struct Config {
     /// The warning of `cairn status` for a container whose data directory is not on a volume.
     #[serde(skip)]
     pub volume_warning: Option<String>,
-    /// The warning of `cairn status` for a member whose files are not in the directory that its settings name.
+    /// The warning of `cairn status` for a member whose files are not in the directory that its settings
+    /// name.
     #[serde(skip)]
     pub directory_warning: Option<String>,
-    /// The ports of `--listen-peer-urls`. They distinguish a member from a copy of it that runs on the same machine.
+    /// The ports of `--listen-peer-urls`. They distinguish a member from a copy of it that runs on the same
+    /// machine.
     #[serde(skip)]
     pub peer_ports: Vec<u16>,
     /// `--client-cert-auth`: clients need a certificate, and its common name is their user name.
@@ -196,7 +205,8 @@ pub struct Config {
     /// `--unsafe-no-fsync`.
     #[serde(rename = "unsafe-no-fsync")]
     pub no_fsync: bool,
-    /// The feature gate `StopGRPCServiceOnDefrag`: the health service reports `NOT_SERVING` during a defragmentation.
+    /// The feature gate `StopGRPCServiceOnDefrag`: the health service reports `NOT_SERVING` during a
+    /// defragmentation.
     #[serde(skip)]
     pub not_serving_on_defrag: bool,
     /// `--feature-gates`: all feature gates, enabled or not, for the metrics.
@@ -240,7 +250,8 @@ pub struct Traces {
     /// `--distributed-tracing-instance-id`; empty if there is none.
     #[serde(rename = "distributed-tracing-instance-id")]
     pub instance_id: String,
-    /// `--distributed-tracing-sampling-rate`: how many of a million RPCs are traced, if the client has made no sampling decision.
+    /// `--distributed-tracing-sampling-rate`: how many of a million RPCs are traced, if the client has made
+    /// no sampling decision.
     #[serde(rename = "distributed-tracing-sampling-rate")]
     pub per_million: u32,
 }
@@ -256,12 +267,14 @@ pub struct Backups {
     pub zstd: bool,
     /// When backups are written, and which are kept.
     pub plan: backup::Plan,
-    /// `--backup-log-bytes`: the most bytes of the WAL that are kept for the backups while the bucket does not respond.
+    /// `--backup-log-bytes`: the most bytes of the WAL that are kept for the backups while the bucket does
+    /// not respond.
     pub log_bytes: u64,
 }
 
 impl Backups {
-    /// The settings of the key and the retention, which the cluster records so that a later leader without these flags inherits them.
+    /// The settings of the key and the retention, which the cluster records so that a later leader without
+    /// these flags inherits them.
     pub fn flags(&self) -> apply::backups::Flags {
         let retention = self.plan.retention.map(|retention| retention.to_string());
         apply::backups::Flags { key: self.keys.flag(), retention }
@@ -301,7 +314,8 @@ impl Config {
         Self { data_dir, ..Self::default() }
     }
 
-    /// Removes the settings that a replica must not act on: repairs, backups and the quota. A replica's quota must not raise an alarm in its cluster.
+    /// Removes the settings that a replica must not act on: repairs, backups and the quota. A replica's quota
+    /// must not raise an alarm in its cluster.
     pub(crate) fn for_replica(self) -> Self {
         let duties = ControllerSettings { auto_repair: false, ..self.duties };
         Self { duties, quota_bytes: -1, backup: None, ..self }

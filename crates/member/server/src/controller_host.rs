@@ -1,4 +1,5 @@
-//! Implements the host traits of [`controllers`] for [`Member`], which gives the controllers their clock, sockets, files and metrics.
+//! Implements the host traits of [`controllers`] for [`Member`], which gives the controllers their clock,
+//! sockets, files and metrics.
 //!
 //! | Controller | Runs on |
 //! |---|---|
@@ -256,7 +257,8 @@ impl CorruptionHost for Member {
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
         let store = self.store().clone();
         let began = Instant::now();
-        // Another member waits for this hash, with a timeout of a few seconds, so the throttling stops after one second.
+        // Another member waits for this hash, with a timeout of a few seconds, so the throttling stops after
+        // one second.
         let pace = self.backend().pace().hurry_after(Duration::from_secs(1));
         let long_values = controllers::corruption::long_values(self);
         let hash = background::run("hash", pace, move || store.hash_kv_with(revision, long_values)).await;

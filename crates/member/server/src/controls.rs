@@ -1,4 +1,5 @@
-//! The faults and other operations that `cairn dev` can inject into a member of its own process, so that developers can test their clients. No request reaches this code, and no flag enables it.
+//! The faults and other operations that `cairn dev` can inject into a member of its own process, so that
+//! developers can test their clients. No request reaches this code, and no flag enables it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,8 @@ use crate::member::Member;
 pub struct Switches {
     /// The clock thread does not tick, as in a stopped process.
     pub is_paused: AtomicBool,
-    /// The member proposes nothing, in order to imitate a crash. An orderly shutdown would delete the keys of clients that wait for locks, whereas a crash leaves them.
+    /// The member proposes nothing, in order to imitate a crash. An orderly shutdown would delete the keys of
+    /// clients that wait for locks, whereas a crash leaves them.
     pub is_killed: AtomicBool,
     /// The database counts as full, so that the NOSPACE alarm does not clear itself.
     pub is_full: AtomicBool,
@@ -51,7 +53,8 @@ impl Renewer {
         self.leases.lock().insert(lease);
     }
 
-    /// Returns the next expired lease that the stream must report. If there is none, `waker` is woken when a lease expires.
+    /// Returns the next expired lease that the stream must report. If there is none, `waker` is woken when a
+    /// lease expires.
     pub fn next_expired(&self, waker: &Waker) -> Option<i64> {
         self.waker.register(waker);
         self.expired.lock().pop()
@@ -95,9 +98,9 @@ impl Switches {
         register(&self.renewers)
     }
 
-    /// Makes the streams that have renewed a lease report its expiry now. A client would otherwise learn of the
-    /// expiry at its next renewal, which is up to a third of the TTL away. Other streams get nothing, because
-    /// some clients do not check the ID in a response.
+    /// Makes the streams that have renewed a lease report its expiry now. A client would otherwise learn of
+    /// the expiry at its next renewal, which is up to a third of the TTL away. Other streams get nothing,
+    /// because some clients do not check the ID in a response.
     pub fn report_expiry(&self, lease: i64) {
         let renewers = Vec::from_iter(self.renewers.lock().iter().filter_map(Weak::upgrade));
         for renewer in renewers.iter().filter(|renewer| renewer.leases.lock().remove(&lease)) {
@@ -131,7 +134,8 @@ impl Controls {
         self.0.drive();
     }
 
-    /// Makes the member notice at once that its leader is unreachable, or that it leads without a quorum. Normally that needs an election timeout.
+    /// Makes the member notice at once that its leader is unreachable, or that it leads without a quorum.
+    /// Normally that needs an election timeout.
     pub fn suspect_leader(&self) {
         let member = &self.0;
         match member.raft().leader() {
@@ -154,8 +158,9 @@ impl Controls {
         self.0.linearize().await
     }
 
-    /// Advances the lease clock, and waits until the leases that expire are revoked and the remaining times of the others are
-    /// in the log. Returns the number of expired leases, or `None` if this member is not the primary.
+    /// Advances the lease clock, and waits until the leases that expire are revoked and the remaining times
+    /// of the others are in the log. Returns the number of expired leases, or `None` if this member is not
+    /// the primary.
     pub async fn advance_leases(self, by: Duration) -> Result<Option<usize>, Error> {
         const POLL: Duration = Duration::from_millis(1);
         let member = &self.0;
@@ -164,7 +169,8 @@ impl Controls {
             let Some(term) = lessor.primary_term() else { return Ok(None) };
             (term, lessor.advance(by, member.now()))
         };
-        // The normal tick proposes the revocations. It runs now, so that they need not wait for the clock thread.
+        // The normal tick proposes the revocations. It runs now, so that they need not wait for the clock
+        // thread.
         engine::tick(&**member, false);
         member.drive();
         for &id in &expired {
@@ -176,7 +182,8 @@ impl Controls {
                 lessor.primary_term() != Some(term) && lessor.contains(id)
             };
             if is_left {
-                // The leadership was lost, and the next leader does not know that the lease has expired, so it is revoked here. A rejection means that the lease is already gone.
+                // The leadership was lost, and the next leader does not know that the lease has expired, so
+                // it is revoked here. A rejection means that the lease is already gone.
                 let LeaseId(id) = id;
                 let _ = self.propose(LeaseRevokeRequest { id }).await?;
             }
@@ -187,7 +194,9 @@ impl Controls {
         Ok(Some(expired.len()))
     }
 
-    /// The lease of a key, or 0 if the key has none. If the key does not exist, it is read as the name of a lock or an election. The result is then the holder's lease, which is that of the oldest leased key below `key/`.
+    /// The lease of a key, or 0 if the key has none. If the key does not exist, it is read as the name of a
+    /// lock or an election. The result is then the holder's lease, which is that of the oldest leased key
+    /// below `key/`.
     pub fn lease_of(&self, key: &str) -> Option<i64> {
         let store = self.0.store();
         if let Some((found, _)) = store.latest(key.as_bytes()) {

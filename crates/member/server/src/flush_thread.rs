@@ -1,4 +1,5 @@
-//! The thread that flushes applied changes from the write buffer to redb. It also removes the files of stale snapshots.
+//! The thread that flushes applied changes from the write buffer to redb. It also removes the files of stale
+//! snapshots.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,13 +13,16 @@ use crate::snapshots::remove_incoming;
 /// The age at which applied changes are flushed.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The buffered bytes at which changes are flushed before [`MAX_AGE`]. A small write buffer lowers this threshold.
+/// The buffered bytes at which changes are flushed before [`MAX_AGE`]. A small write buffer lowers this
+/// threshold.
 pub(crate) const FLUSH_BYTES: usize = 8 << 20;
 
 /// The interval at which the age of buffered changes is checked. A full buffer wakes the thread earlier.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The buffered bytes that trigger a flush, for a write buffer of this size. Writers wait when the buffer is half full, and two flushes fit below that mark. The threshold is randomized, so that the members of a quorum do not flush at the same entry.
+/// The buffered bytes that trigger a flush, for a write buffer of this size. Writers wait when the buffer is
+/// half full, and two flushes fit below that mark. The threshold is randomized, so that the members of a
+/// quorum do not flush at the same entry.
 pub(crate) fn flush_bytes(write_buffer: usize, random: u64) -> usize {
     let most = FLUSH_BYTES.min(write_buffer / 5);
     most - random as usize % (most / 4).max(1)

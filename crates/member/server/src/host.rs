@@ -1,4 +1,5 @@
-//! Implements the engine's [`Host`] for [`Member`]. It connects the pipeline to peers and files, and turns the pipeline's events into log lines and metrics.
+//! Implements the engine's [`Host`] for [`Member`]. It connects the pipeline to peers and files, and turns
+//! the pipeline's events into log lines and metrics.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,8 @@ impl Host for Member {
     }
 
     fn queue_messages(&self, mut messages: Vec<Message>, raft: &Raft) {
-        // A snapshot message is not queued with the others: it is sent together with its data, on a thread of its own.
+        // A snapshot message is not queued with the others: it is sent together with its data, on a thread of
+        // its own.
         let is_snapshot = |message: &mut Message| matches!(message.body, Body::Snapshot(_));
         for message in messages.extract_if(.., is_snapshot) {
             transfer::send(self, message);
@@ -71,7 +73,9 @@ impl Host for Member {
 
     fn is_connected(&self, id: NodeId) -> bool {
         match self.replication.is_replica() {
-            // A replica has no connections to members. Any current member counts as connected, because even a former leader may still pass on a proposal that the replica has forwarded. After a handover, the old members are no longer listed.
+            // A replica has no connections to members. Any current member counts as connected, because even a
+            // former leader may still pass on a proposal that the replica has forwarded. After a handover,
+            // the old members are no longer listed.
             true => self.cluster().members.contains_key(&id.0),
             false => self.active_since(id.0).is_some(),
         }
@@ -99,7 +103,8 @@ impl Host for Member {
         let began = Instant::now();
         failpoints::hit("applyBeforeOpenSnapshot");
         let before = self.cluster();
-        // On a replica, a snapshot with `data` carries no state. It describes a succession: a promoted replica has replaced the cluster.
+        // On a replica, a snapshot with `data` carries no state. It describes a succession: a promoted
+        // replica has replaced the cluster.
         let installed = match apply::from_json(&snapshot.data).filter(|_| self.replication.is_replica()) {
             Some(succession) => machine.succeed(&succession)?,
             None => self.snapshots.install(machine, index, &self.compaction.progress)?,

@@ -1,10 +1,14 @@
-//! The background jobs of a member: checks whether there is enough memory and disk space for a job, counts its runs, and records why it is skipped.
+//! The background jobs of a member: checks whether there is enough memory and disk space for a job, counts
+//! its runs, and records why it is skipped.
 //!
-//! [`crate::background`] has their threads, and `docs/reference/background.md` the bounds that operators plan with.
+//! [`crate::background`] has their threads, and `docs/reference/background.md` the bounds that operators plan
+//! with.
 //!
 //! # Bounds
 //!
-//! The bounds are calculated from the sizes of the buffers. A *batch* is 1/80 of the memory limit, and at most 8 MiB. A *cache* is 1/32 of the limit, and at most 32 MiB. While a job reads the database, the file can grow by what clients write *meanwhile*, because the space that the job still reads cannot be reused.
+//! The bounds are calculated from the sizes of the buffers. A *batch* is 1/80 of the memory limit, and at
+//! most 8 MiB. A *cache* is 1/32 of the limit, and at most 32 MiB. While a job reads the database, the file
+//! can grow by what clients write *meanwhile*, because the space that the job still reads cannot be reused.
 //!
 //! | job | memory | space in the data directory | data per sync at full speed |
 //! |---|---|---|---|
@@ -20,14 +24,15 @@
 //! | restore drill | a second index | 1.5 times the data | 8 MiB |
 //! | pruning | 1 MiB, and 1.5 KiB per kept increment | none | |
 //!
-//! An upload to a bucket sends two parts at a time, and needs 10 MiB more, or 1/4500 of a backup above 44 GiB. Compressed backups add
-//! several MiB, and a compressed database 16 MiB while it trains a dictionary.
+//! An upload to a bucket sends two parts at a time, and needs 10 MiB more, or 1/4500 of a backup above 44
+//! GiB. Compressed backups add several MiB, and a compressed database 16 MiB while it trains a dictionary.
 //!
 //! # After a crash
 //!
-//! A job may itself be the cause of a crash, so most are not repeated at once. A full backup, a drill, pruning and an automatic
-//! defragmentation wait for ten minutes, the hash of a compaction for the next compaction, and a scrub for `--scrub-interval`. A flush, a
-//! compaction and a snapshot for a member are repeated at once, since the cluster cannot do without them.
+//! A job may itself be the cause of a crash, so most are not repeated at once. A full backup, a drill,
+//! pruning and an automatic defragmentation wait for ten minutes, the hash of a compaction for the next
+//! compaction, and a scrub for `--scrub-interval`. A flush, a compaction and a snapshot for a member are
+//! repeated at once, since the cluster cannot do without them.
 
 use std::time::Duration;
 
@@ -36,7 +41,8 @@ use parking_lot::Mutex;
 
 use crate::member::Member;
 
-/// The disk space that a job must leave free for the WAL and the database, because a write to a full disk stops the member.
+/// The disk space that a job must leave free for the WAL and the database, because a write to a full disk
+/// stops the member.
 pub(crate) const DISK_RESERVE: u64 = 128 << 20;
 
 /// The delay before a job that has failed is repeated, while the disk seems too small for it.
@@ -134,7 +140,10 @@ pub(crate) fn check_room(member: &Member, needs: Needs) -> Result<(), String> {
     needs.check(member.memory().spare(), crate::disk_free(member))
 }
 
-/// Like [`check_room`], for a job that monitors the free space itself while it runs. On a file system that compresses, the job may need less than its estimate, so it is attempted anyway, at most once per [`SHORT_DISK_BACKOFF`]. On other file systems the estimate holds, and an attempt would only fill a disk that other programs may share.
+/// Like [`check_room`], for a job that monitors the free space itself while it runs. On a file system that
+/// compresses, the job may need less than its estimate, so it is attempted anyway, at most once per
+/// [`SHORT_DISK_BACKOFF`]. On other file systems the estimate holds, and an attempt would only fill a disk
+/// that other programs may share.
 pub(crate) fn check_start(member: &Member, job: Job, needs: Needs) -> Result<(), String> {
     check_room(member, needs).or_else(|reason| {
         let may_fit = platform::may_compress(&member.config().data_dir)
@@ -144,7 +153,8 @@ pub(crate) fn check_start(member: &Member, job: Job, needs: Needs) -> Result<(),
 }
 
 impl Needs {
-    /// Compares the needs with the spare `memory` and the free `disk` space. An unknown amount counts as enough.
+    /// Compares the needs with the spare `memory` and the free `disk` space. An unknown amount counts as
+    /// enough.
     fn check(self, memory: Option<usize>, disk: Option<u64>) -> Result<(), String> {
         if let Some(spare) = memory.filter(|spare| *spare < self.memory) {
             return Err(format!(

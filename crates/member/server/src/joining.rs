@@ -1,6 +1,8 @@
-//! `--join`: the network side of [`controllers::joining`], by which a machine without data finds or bootstraps its cluster. Such a machine is an *applicant*.
+//! `--join`: the network side of [`controllers::joining`], by which a machine without data finds or
+//! bootstraps its cluster. Such a machine is an *applicant*.
 //!
-//! No member runs on the machine yet, so this module responds on the peer port to the probes of the other machines.
+//! No member runs on the machine yet, so this module responds on the peer port to the probes of the other
+//! machines.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -70,7 +72,8 @@ pub enum JoinError {
     Random(getrandom::Error),
 }
 
-/// Waits, without a timeout, until this machine can bootstrap a cluster or has joined one. Responds to the other machines on `listeners` meanwhile.
+/// Waits, without a timeout, until this machine can bootstrap a cluster or has joined one. Responds to the
+/// other machines on `listeners` meanwhile.
 ///
 /// # Errors
 /// Two initial members have the same address, or the system's random number generator has failed.
@@ -121,7 +124,8 @@ pub fn respond_to_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Resul
     Ok(applicant)
 }
 
-/// Keeps [`Applicant::objection`] current: a machine that sees backups objects to the start of an empty cluster. The backups are read on another thread, so that a bucket that hangs delays nothing else.
+/// Keeps [`Applicant::objection`] current: a machine that sees backups objects to the start of an empty
+/// cluster. The backups are read on another thread, so that a bucket that hangs delays nothing else.
 async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>) {
     loop {
         let store = store.clone();
@@ -135,7 +139,8 @@ async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>
     }
 }
 
-/// Converts a member list to the form of `--initial-cluster`. The other members get their IDs appended to their names, because a member that has never started has no name.
+/// Converts a member list to the form of `--initial-cluster`. The other members get their IDs appended to
+/// their names, because a member that has never started has no name.
 pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTreeMap<String, Vec<String>> {
     let name = |member: &Other| match member.peer_urls == peer_urls {
         true => own.to_owned(),

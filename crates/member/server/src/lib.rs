@@ -1,19 +1,32 @@
 //! A running member: its threads, timers and files, from start to stop.
 //!
-//! [`engine`] is the *pipeline*: the steps that a request passes inside a member. This crate has the threads that run these steps, and everything around them. The client protocols are in `grpc` and `web`.
+//! [`engine`] is the *pipeline*: the steps that a request passes inside a member. This crate has the threads
+//! that run these steps, and everything around them. The client protocols are in `grpc` and `web`.
 //!
 //! # Terms
 //!
-//! - A *host* gives a generic crate (`engine`, `service`, `controllers` or `replica`) its clock, threads, files and sockets. [`Member`] is the host of all four.
-//! - A *controller* is a task that does a member's work besides serving clients and running Raft, such as compaction or repair. The settings of the controllers are in the field `duties` of [`Config`].
+//! - A *host* gives a generic crate (`engine`, `service`, `controllers` or `replica`) its clock, threads,
+//!   files and sockets. [`Member`] is the host of all four.
+//! - A *controller* is a task that does a member's work besides serving clients and running Raft, such as
+//!   compaction or repair. The settings of the controllers are in the field `duties` of [`Config`].
 //! - A *shard* is a single-threaded runtime that serves some of the client connections. It must not block.
 //! - A *read round* is one ReadIndex request to Raft, which all linearizable reads that wait for it share.
-//! - A *replica* copies the committed entries of a cluster and serves clients, but is not a member. It runs as a [`Member`] without Raft. Its *source* is the member or replica that it copies from. A *standby* is a replica that is kept in order to be *promoted* to the first member of a new cluster.
-//! - A promotion is a *handover* if the old cluster takes part and stops its writes first, and a *failover* if the old cluster is unreachable. A *fence* is the state in which a cluster refuses writes because of a promotion.
-//! - An *incarnation* is a random number that changes with each promotion or forced start, while the cluster ID stays. A cluster's *lineage* records these changes.
-//! - The *initial members* created the cluster. A *forced start* is a start with `--force-new-cluster`. A *conversion* rewrites etcd's data directory in Cairn's format. A *repair* replaces a member's corrupt data with a copy from the other members.
-//! - Backups consist of *full backups* and *increments*. A *timeline* is one branch of a cluster's backups, a *route* is a full backup with the increments that lead to some revision, and a *drill* is a test restore.
-//! - The *time index* maps times to revisions. *Kept history* is history that clients have compacted, but that `--keep-history` retains.
+//! - A *replica* copies the committed entries of a cluster and serves clients, but is not a member. It runs
+//!   as a [`Member`] without Raft. Its *source* is the member or replica that it copies from. A *standby* is
+//!   a replica that is kept in order to be *promoted* to the first member of a new cluster.
+//! - A promotion is a *handover* if the old cluster takes part and stops its writes first, and a *failover*
+//!   if the old cluster is unreachable. A *fence* is the state in which a cluster refuses writes because of a
+//!   promotion.
+//! - An *incarnation* is a random number that changes with each promotion or forced start, while the cluster
+//!   ID stays. A cluster's *lineage* records these changes.
+//! - The *initial members* created the cluster. A *forced start* is a start with `--force-new-cluster`. A
+//!   *conversion* rewrites etcd's data directory in Cairn's format. A *repair* replaces a member's corrupt
+//!   data with a copy from the other members.
+//! - Backups consist of *full backups* and *increments*. A *timeline* is one branch of a cluster's backups, a
+//!   *route* is a full backup with the increments that lead to some revision, and a *drill* is a test
+//!   restore.
+//! - The *time index* maps times to revisions. *Kept history* is history that clients have compacted, but
+//!   that `--keep-history` retains.
 //! - A *problem* is a named condition that `cairn status` reports, with the operator's next step.
 //!
 //! # Modules
@@ -46,7 +59,9 @@
 //!
 //! # Locks
 //!
-//! The pipeline has its own locks, whose order [`engine`] documents. The pipeline calls `host` while it holds the lock of Raft or of the apply worker. So a thread that holds one of the following locks must not run Raft:
+//! The pipeline has its own locks, whose order [`engine`] documents. The pipeline calls `host` while it holds
+//! the lock of Raft or of the apply worker. So a thread that holds one of the following locks must not run
+//! Raft:
 //!
 //! | lock | held during |
 //! |---|---|

@@ -129,7 +129,8 @@ impl Member {
         }
     }
 
-    /// A shared reference to this member, for a thread that outlives the call. Returns None if the process is about to exit.
+    /// A shared reference to this member, for a thread that outlives the call. Returns None if the process is
+    /// about to exit.
     pub(crate) fn this(&self) -> Option<Arc<Member>> {
         self.this.upgrade()
     }
@@ -319,9 +320,12 @@ impl Member {
         self.phases.stopping.wait().await;
     }
 
-    /// Waits until the client ports may open: there is a leader, and this member has applied every write that was acknowledged before its restart. Without a leader the wait times out, so that operators can inspect the member. Ordinary clients also wait for [`Member::takes_clients`].
+    /// Waits until the client ports may open: there is a leader, and this member has applied every write that
+    /// was acknowledged before its restart. Without a leader the wait times out, so that operators can
+    /// inspect the member. Ordinary clients also wait for [`Member::takes_clients`].
     ///
-    /// A learner that expects its automatic promotion also waits for that. As a learner it would refuse watches, and clients do not retry after that refusal.
+    /// A learner that expects its automatic promotion also waits for that. As a learner it would refuse
+    /// watches, and clients do not retry after that refusal.
     pub async fn ready(&self) {
         self.can_serve().await;
         if let Some(password) = &self.config.root_password {
@@ -357,8 +361,9 @@ impl Member {
         let _ = tokio::time::timeout(2 * limit, votes).await;
     }
 
-    /// Waits until the member has reached its cluster once since its start. Until then its data can be of any age,
-    /// and clients are better served by the other members. A replica serves its data during an outage too.
+    /// Waits until the member has reached its cluster once since its start. Until then its data can be of any
+    /// age, and clients are better served by the other members. A replica serves its data during an outage
+    /// too.
     pub async fn takes_clients(&self) {
         if !self.replication.is_replica() {
             self.published().await;

@@ -1,4 +1,6 @@
-//! The memory limit of a member, and the budget from which requests and responses in flight reserve their memory. The crate `admission` implements the budget, and this module feeds it with measurements of the process.
+//! The memory limit of a member, and the budget from which requests and responses in flight reserve their
+//! memory. The crate `admission` implements the budget, and this module feeds it with measurements of the
+//! process.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +13,8 @@ use crate::config::Config;
 /// The interval at which the limit of the cgroup, and the budget's refusals, are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time between two measurements of the process's memory while much is reserved or requests wait. `SHORT_INTERVAL` applies while memory is short but the budget is idle.
+/// The time between two measurements of the process's memory while much is reserved or requests wait.
+/// `SHORT_INTERVAL` applies while memory is short but the budget is idle.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -45,7 +48,8 @@ pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits
         // The entries for a slow follower are copies from the WAL, and two followers may be slow at once.
         window_bytes: limits.window_bytes.min(log / 2),
         catch_up_bytes: limits.catch_up_bytes.min(log),
-        // Uncommitted entries are requests in flight, for which the members have already reserved memory. Only abandoned requests occupy more, so this limit can be generous.
+        // Uncommitted entries are requests in flight, for which the members have already reserved memory.
+        // Only abandoned requests occupy more, so this limit can be generous.
         uncommitted_bytes: limits.uncommitted_bytes.min(4 * log),
         ..limits
     }
@@ -88,8 +92,8 @@ impl Memory {
         Some(self.limit.load(Ordering::Relaxed)).filter(|&limit| limit > 0)
     }
 
-    /// The bytes that background work may still allocate before requests have to wait, measured now. None without a limit, or if
-    /// the system does not report the memory of a process.
+    /// The bytes that background work may still allocate before requests have to wait, measured now. None
+    /// without a limit, or if the system does not report the memory of a process.
     pub fn spare(&self) -> Option<usize> {
         self.limit()?;
         Some(self.budget.mark().saturating_sub(anonymous_bytes()?))
@@ -100,7 +104,8 @@ impl Memory {
         self.budget.stalled_readers()
     }
 
-    /// Logs an error if the limit is too small for the data. Call it once the index is built, before clients are served.
+    /// Logs an error if the limit is too small for the data. Call it once the index is built, before clients
+    /// are served.
     pub(crate) fn check_at_start(&self) {
         let (Some(limit), Some(used)) = (self.limit(), anonymous_bytes()) else { return };
         let needed = Shares::limit_for(used);

@@ -1,8 +1,12 @@
 //! The member's metrics, with etcd's names, so that dashboards and alerts work unchanged.
 //!
-//! Counters and histograms are updated where the event happens. Gauges that mirror a number from elsewhere are read at scrape time (`scrape`), so nothing has to keep them up to date.
+//! Counters and histograms are updated where the event happens. Gauges that mirror a number from elsewhere
+//! are read at scrape time (`scrape`), so nothing has to keep them up to date.
 //!
-//! The metrics that every request updates are fields of [`Metrics`], so no name is looked up. Their durations go to a [`Times`], which is cheaper than the library's histogram. Metrics of features that only etcd has stay at zero (`unused`). A request is timed once, for both the metrics and the log. Only a slow request is logged ([`crate::slow`]), with the sizes of its values instead of the values.
+//! The metrics that every request updates are fields of [`Metrics`], so no name is looked up. Their durations
+//! go to a [`Times`], which is cheaper than the library's histogram. Metrics of features that only etcd has
+//! stay at zero (`unused`). A request is timed once, for both the metrics and the log. Only a slow request is
+//! logged ([`crate::slow`]), with the sizes of its values instead of the values.
 
 pub(crate) mod histogram;
 pub(crate) mod op_counters;
@@ -55,7 +59,8 @@ macro_rules! kind {
     };
 }
 
-/// Defines [`Metrics`] from a table. Each row has a field, and the metric's name and help text for Prometheus. The help text also documents the field.
+/// Defines [`Metrics`] from a table. Each row has a field, and the metric's name and help text for
+/// Prometheus. The help text also documents the field.
 macro_rules! metrics {
     ($($field:ident = $make:ident($name:literal, $help:literal $(, $shape:expr)*);)*) => {
         /// The metrics that are updated as things happen.
@@ -80,7 +85,8 @@ macro_rules! metrics {
     };
 }
 
-// The two numbers of a histogram are its first bucket bound and the count of bounds. Each bound is twice the one before. For `times` and `times_by`, the first bound is in microseconds.
+// The two numbers of a histogram are its first bucket bound and the count of bounds. Each bound is twice the
+// one before. For `times` and `times_by`, the first bound is in microseconds.
 metrics! {
     // The log and the store.
     wal_fsync = histogram("etcd_disk_wal_fsync_duration_seconds",
@@ -91,7 +97,8 @@ metrics! {
     wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
     scrub_finished = gauge("cairn_scrub_last_success_timestamp_seconds",
         "Unix time at which a scrub last found no damage in the database and the WAL; 0 before the first.");
-    // See [`Metrics::committed`]. Unlike a bbolt commit, a redb commit has no phases, so the next two metrics are equal.
+    // See [`Metrics::committed`]. Unlike a bbolt commit, a redb commit has no phases, so the next two metrics
+    // are equal.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
         "Duration of commits of applied changes to the database.", 0.001, 14);
     commit_write = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds",
@@ -118,7 +125,8 @@ metrics! {
         "Total duration of compactions.", 100.0, 14);
     compaction_step = histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
         "Duration of one batch of a compaction.", 1.0, 13);
-    // etcd times the compaction of its index separately. Cairn compacts both in one step, so this repeats the metric above.
+    // etcd times the compaction of its index separately. Cairn compacts both in one step, so this repeats the
+    // metric above.
     index_step = histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
         "Duration of one batch of a compaction.", 0.5, 14);
     compaction_last = gauge("etcd_debugging_mvcc_db_compaction_last",
@@ -196,7 +204,8 @@ metrics! {
     snapshot_synced = histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a received snapshot.", 0.001, 14);
 }
 
-/// Creates metrics and registers them. A duplicate or malformed name panics, which any test that starts a member reveals.
+/// Creates metrics and registers them. A duplicate or malformed name panics, which any test that starts a
+/// member reveals.
 struct Registrar<'a>(&'a Registry);
 
 impl Registrar<'_> {
@@ -250,7 +259,8 @@ fn operations() -> impl Iterator<Item = &'static str> {
     Op::ALL.iter().map(|op| op.name())
 }
 
-/// The label values of a histogram by operation and success: two time series for each operation, failure first.
+/// The label values of a histogram by operation and success: two time series for each operation, failure
+/// first.
 fn outcomes(
     names: impl Iterator<Item = &'static str>,
     labels: impl Fn(&'static str, &'static str) -> Vec<&'static str>,
@@ -263,11 +273,14 @@ fn series_index(operation: usize, success: bool) -> usize {
     operation * 2 + usize::from(success)
 }
 
-/// The operation index of read-only transactions, which etcd counts separately. It follows those of all [`Op`]s.
+/// The operation index of read-only transactions, which etcd counts separately. It follows those of all
+/// [`Op`]s.
 const READ_ONLY_TXN: usize = Op::ALL.len();
 
 impl Metrics {
-    /// Records a flush of `bytes` to the database, as if it were several commits of [`COMMIT_BYTES`] each. etcd commits ten times a second, so its commits are small. Without the split, the alerts on slow commits would fire for a large flush on a healthy disk.
+    /// Records a flush of `bytes` to the database, as if it were several commits of [`COMMIT_BYTES`] each.
+    /// etcd commits ten times a second, so its commits are small. Without the split, the alerts on slow
+    /// commits would fire for a large flush on a healthy disk.
     pub(crate) fn committed(&self, bytes: usize, took: Duration) {
         let commits = u32::try_from(bytes.div_ceil(COMMIT_BYTES)).unwrap_or(u32::MAX).max(1);
         let each = took.as_secs_f64() / f64::from(commits);
@@ -277,7 +290,8 @@ impl Metrics {
         }
     }
 
-    /// Records the times to encode and to sync a snapshot record in the WAL. At this point etcd writes a snapshot file, whose metrics these are.
+    /// Records the times to encode and to sync a snapshot record in the WAL. At this point etcd writes a
+    /// snapshot file, whose metrics these are.
     pub(crate) fn covered(&self, encoding: Duration, syncing: Duration) {
         self.snap_encoding.observe(encoding.as_secs_f64());
         self.snap_fsync.observe(syncing.as_secs_f64());
@@ -289,7 +303,8 @@ impl Metrics {
         self.apply.observe(series_index(op as usize, success), took);
     }
 
-    /// Records a request that has got its response. A request that went through the log counts as successful if it was applied, whatever its outcome is.
+    /// Records a request that has got its response. A request that went through the log counts as successful
+    /// if it was applied, whatever its outcome is.
     pub fn responded(&self, op: Op, success: bool, took: Duration) {
         self.requests.observe(series_index(op as usize, success), took);
     }

@@ -1,6 +1,8 @@
-//! Catches panics in [optional controllers](controllers::optional), so that they do not stop the member, and reports them.
+//! Catches panics in [optional controllers](controllers::optional), so that they do not stop the member, and
+//! reports them.
 //!
-//! Such a controller may happen to run Raft or apply entries. A panic in that code stops the member even if it is caught here (`engine/drive.rs`).
+//! Such a controller may happen to run Raft or apply entries. A panic in that code stops the member even if
+//! it is caught here (`engine/drive.rs`).
 
 use std::any::Any;
 use std::collections::BTreeMap;

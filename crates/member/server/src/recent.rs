@@ -1,4 +1,5 @@
-//! Detects a slow disk and repeated elections from recent events. Statistics over the whole uptime would let a good month hide a bad hour.
+//! Detects a slow disk and repeated elections from recent events. Statistics over the whole uptime would let
+//! a good month hide a bad hour.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,7 +46,9 @@ impl Recent {
         syncs.iter().rev().nth(syncs.len() / 100).copied().unwrap_or_default()
     }
 
-    /// Estimates how long a write that lasted from `began` to `ended` has waited for this member's WAL. A write waits for at most two syncs: the one that was running, and its own. So the estimate is the sum of the two longest.
+    /// Estimates how long a write that lasted from `began` to `ended` has waited for this member's WAL. A
+    /// write waits for at most two syncs: the one that was running, and its own. So the estimate is the sum
+    /// of the two longest.
     pub fn wal_wait(&self, began: Duration, ended: Duration) -> Duration {
         let syncs = self.syncs.0.lock();
         let since = syncs.iter().rev().take_while(|(at, _)| *at > began);
@@ -57,7 +60,8 @@ impl Recent {
         longest.into_iter().sum()
     }
 
-    /// Reports a slow disk if too many recent syncs were slow. A few slow syncs are tolerated, even if an idle member has made no others.
+    /// Reports a slow disk if too many recent syncs were slow. A few slow syncs are tolerated, even if an
+    /// idle member has made no others.
     pub fn slow_disk(&self, now: Duration) -> Option<Problem> {
         let syncs = self.syncs.within(SYNC_WINDOW, now);
         let all = syncs.len();
@@ -72,7 +76,8 @@ impl Recent {
         })
     }
 
-    /// Reports a problem if the leader has changed too often within an hour. Two changes per member are tolerated, because in a rolling restart the leadership can leave each member and return to it.
+    /// Reports a problem if the leader has changed too often within an hour. Two changes per member are
+    /// tolerated, because in a rolling restart the leadership can leave each member and return to it.
     pub fn repeated_elections(&self, members: usize, now: Duration) -> Option<Problem> {
         let changes = self.elections.within(ELECTION_WINDOW, now).len();
         (changes > 2 * members.max(1)).then(|| {

@@ -1,4 +1,6 @@
-//! The file and network operations of an automatic repair, which [`controllers::repair`] directs. They keep the repair's record in `repair.json`, move the damaged data aside, and respond on the peer port while no member runs.
+//! The file and network operations of an automatic repair, which [`controllers::repair`] directs. They keep
+//! the repair's record in `repair.json`, move the damaged data aside, and respond on the peer port while no
+//! member runs.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -30,7 +32,8 @@ impl RepairFiles for Config {
     }
 
     fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()> {
-        // The lock is needed because the main thread writes the record when the member fails, while the member's tasks still run.
+        // The lock is needed because the main thread writes the record when the member fails, while the
+        // member's tasks still run.
         static WRITING: Mutex<()> = Mutex::new(());
         let _writing = WRITING.lock();
         Ok(self.dir().update(|state| {
@@ -41,7 +44,8 @@ impl RepairFiles for Config {
     }
 
     fn check_replaceable(&self) -> Result<(), RepairBlocker> {
-        // The free space at the last trial write, and whether the data fitted. The lock also serializes the main thread and the member's tasks, whose trials use the same path.
+        // The free space at the last trial write, and whether the data fitted. The lock also serializes the
+        // main thread and the member's tasks, whose trials use the same path.
         static TRIED: Mutex<Option<(u64, bool)>> = Mutex::new(None);
         let mut tried = TRIED.lock();
         // Tries the first step of `set_aside`, which is undone when `trial` is dropped.
@@ -54,7 +58,8 @@ impl RepairFiles for Config {
         if free >= bytes + DISK_RESERVE {
             return Ok(());
         }
-        // The data may still fit if the file system compresses, so a trial write decides. A blocked repair checks every few seconds, so the result is reused until the free space changes by a tenth.
+        // The data may still fit if the file system compresses, so a trial write decides. A blocked repair
+        // checks every few seconds, so the result is reused until the free space changes by a tenth.
         tried.take_if(|(then, _)| then.abs_diff(free) > free / 10);
         let (_, fits) =
             tried.get_or_insert_with(|| (free, write_sample(&path, &trial.dir().database(), bytes).is_ok()));
@@ -95,7 +100,8 @@ impl RepairFiles for Config {
     }
 }
 
-/// Writes `bytes` bytes from the file `from`, repeating it if necessary. Fails before less than [`DISK_RESERVE`] would be free.
+/// Writes `bytes` bytes from the file `from`, repeating it if necessary. Fails before less than
+/// [`DISK_RESERVE`] would be free.
 fn write_sample(from: &Path, to: &Path, mut bytes: u64) -> io::Result<()> {
     let mut sample = SpaceGuard::leaving(File::create(to)?, DISK_RESERVE);
     while let copied @ 1.. = io::copy(&mut File::open(from)?.take(bytes), &mut sample)? {
@@ -115,7 +121,8 @@ fn size(path: &Path) -> u64 {
     own + inside.into_iter().flatten().flatten().map(|entry| size(&entry.path())).sum::<u64>()
 }
 
-/// Moves a `repair.json` that an earlier release has left beside the `member` directory into it, unless a repair is in progress.
+/// Moves a `repair.json` that an earlier release has left beside the `member` directory into it, unless a
+/// repair is in progress.
 pub(crate) fn move_record(config: &Config) {
     // After a failure the record stays at its old path, where it is still found.
     let _ = config.dir().update(datadir::MemberState::tidy_repair_record);
@@ -132,8 +139,8 @@ fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
     format!("{}replace {} with {}", log.unwrap_or_default(), dir.member().display(), member.display())
 }
 
-/// Records that the member is damaged, so that the next start of the process requests the repair. Returns false if the member
-/// must not be repaired; the leader has then been asked to raise the alarm.
+/// Records that the member is damaged, so that the next start of the process requests the repair. Returns
+/// false if the member must not be repaired; the leader has then been asked to raise the alarm.
 pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     let peers = PeerClient::of(config);
     if config.duties.auto_repair
@@ -151,13 +158,15 @@ pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     false
 }
 
-/// Like `begin_repair`, for a member that has failed while it ran. Also returns false if the member is not damaged, or may have the only copy of the data.
+/// Like `begin_repair`, for a member that has failed while it ran. Also returns false if the member is not
+/// damaged, or may have the only copy of the data.
 pub fn begin_repair_of(member: &Member) -> bool {
     let damage = member.damage().filter(|_| !member.repairs.may_be_only_copy());
     damage.is_some_and(|damage| begin_repair(member.config(), &damage))
 }
 
-/// Recreates a lost `repair.json` from the member list of a peer in `--join` or `--initial-cluster`, if one responds.
+/// Recreates a lost `repair.json` from the member list of a peer in `--join` or `--initial-cluster`, if one
+/// responds.
 fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn std::error::Error>> {
     let urls: Vec<String> =
         config.duties.join.iter().chain(config.duties.initial_cluster.values().flatten()).cloned().collect();
@@ -168,10 +177,13 @@ fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn
     Ok(config.update_record(|record| *record = found).map_err(RepairBlocker::from)?)
 }
 
-/// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile it responds on `listeners`, the peer
-/// ports: the leader checks which process has the member's address, and liveness probes connect there.
+/// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile it responds on
+/// `listeners`, the peer ports: the leader checks which process has the member's address, and liveness probes
+/// connect there.
 ///
-/// Returns the cluster that the emptied member must join. Returns None if the repair is blocked and the data are still in place: the member then starts with them, and repeats its request. Also returns None if there are no data and the cluster has been replaced.
+/// Returns the cluster that the emptied member must join. Returns None if the repair is blocked and the data
+/// are still in place: the member then starts with them, and repeats its request. Also returns None if there
+/// are no data and the cluster has been replaced.
 pub async fn rejoin(
     config: &Config,
     listeners: Vec<Listener>,
@@ -206,8 +218,8 @@ pub async fn rejoin(
     }))
 }
 
-/// Checks that `--force-new-cluster` does not make an empty cluster of a member whose data a repair has set aside. `is_empty` is
-/// true if the member has no state.
+/// Checks that `--force-new-cluster` does not make an empty cluster of a member whose data a repair has set
+/// aside. `is_empty` is true if the member has no state.
 ///
 /// # Errors
 /// The forced cluster would be empty. The message explains how to use the data that were set aside.

@@ -1,4 +1,5 @@
-//! The state that a process needs in order to be a replica, or the source of replicas. The crate [`replica`] has the design.
+//! The state that a process needs in order to be a replica, or the source of replicas. The crate [`replica`]
+//! has the design.
 //!
 //! A replica is a [`Member`] without Raft and without peers. It has the same files, threads and services.
 //!
@@ -47,7 +48,8 @@ use self::transfers::Transfers;
 use crate::member::Member;
 use crate::spawn;
 
-/// The time that a process gets for its last responses before it changes its role, such as the response to `cairn replica promote`.
+/// The time that a process gets for its last responses before it changes its role, such as the response to
+/// `cairn replica promote`.
 const LAST_RESPONSES: Duration = Duration::from_millis(200);
 
 /// What a process needs as a source of replicas, and as a replica.
@@ -69,7 +71,8 @@ pub struct Replication {
     record_turn: Mutex<()>,
     /// Set when this process stops, so that its replicas switch to other sources.
     leaving: Latch,
-    /// Locks, chosen by a replica's ID, under which the overlapping responses to one replica are encoded one at a time. Each further thread that encodes would keep about 10 MiB.
+    /// Locks, chosen by a replica's ID, under which the overlapping responses to one replica are encoded one
+    /// at a time. Each further thread that encodes would keep about 10 MiB.
     encoding: [tokio::sync::Mutex<()>; 16],
     /// Set when the client ports must close, so that clients switch to other endpoints.
     closing: Latch,
@@ -105,7 +108,8 @@ impl Replication {
         self.follower.is_some()
     }
 
-    /// Waits until this process must change its role, or fetch its data again. The caller must stop it and start it again.
+    /// Waits until this process must change its role, or fetch its data again. The caller must stop it and
+    /// start it again.
     pub async fn needs_restart(&self) {
         self.restart.wait().await;
     }
@@ -152,19 +156,22 @@ pub fn replica_lag_reason(member: &Member) -> Option<String> {
     Some(format!("this replica is not current with its cluster: {problems}"))
 }
 
-/// Whether the cluster has handed over to a promoted replica, so that watches here would never get another event. A replica first gets the time `--replica-max-lag` to become the successor, or to find it.
+/// Whether the cluster has handed over to a promoted replica, so that watches here would never get another
+/// event. A replica first gets the time `--replica-max-lag` to become the successor, or to find it.
 pub fn is_superseded(member: &Member) -> bool {
     let grace =
         if member.replication.is_replica() { member.config().replica_max_lag } else { Duration::ZERO };
     member.replication.handed_over.lock().is_some_and(|since| member.now().saturating_sub(since) >= grace)
 }
 
-/// Waits until the client ports must close. Closing them matters because clients do not retry a refused write elsewhere, but do avoid an endpoint that refuses connections.
+/// Waits until the client ports must close. Closing them matters because clients do not retry a refused write
+/// elsewhere, but do avoid an endpoint that refuses connections.
 pub async fn ports_closing(member: &Member) {
     clock::race(member.stopping(), member.replication.closing.wait()).await;
 }
 
-/// Sends the replicas of a stopping process to other sources, and waits briefly for them to switch. A forwarded write cannot be retried if its connection breaks.
+/// Sends the replicas of a stopping process to other sources, and waits briefly for them to switch. A
+/// forwarded write cannot be retried if its connection breaks.
 pub(crate) async fn dismiss(member: &Member) {
     let Replication { feed, leaving, restart, .. } = &member.replication;
     leaving.set();
@@ -174,7 +181,8 @@ pub(crate) async fn dismiss(member: &Member) {
     }
 }
 
-/// Waits until a stop for a change of role should abandon the open requests. Requests that wait for the old cluster would never finish.
+/// Waits until a stop for a change of role should abandon the open requests. Requests that wait for the old
+/// cluster would never finish.
 pub async fn requests_abandoned(member: &Member) {
     member.replication.restart.wait().await;
     member.stopping().await;
@@ -212,7 +220,8 @@ async fn flush(member: &Member) -> io::Result<()> {
     spawn::blocking(move || backend.flush_all().map(drop).map_err(io::Error::other)).await?
 }
 
-/// Reacts to a possible change of the cluster's lineage. A member whose cluster has handed over closes its client ports, and records the handover on disk for a later start with `--replica-of`.
+/// Reacts to a possible change of the cluster's lineage. A member whose cluster has handed over closes its
+/// client ports, and records the handover on disk for a later start with `--replica-of`.
 pub(crate) fn follow_lineage(member: &Member) {
     gate_abandoned_keys(member);
     let successor = member.cluster().lineage.successor();
@@ -248,9 +257,11 @@ pub(crate) fn follow_lineage(member: &Member) {
     }
 }
 
-/// Refuses requests for keys while this process's history is known to be abandoned: a standby has replaced the cluster in a failover, or this replica's source has refused it for that reason.
+/// Refuses requests for keys while this process's history is known to be abandoned: a standby has replaced
+/// the cluster in a failover, or this replica's source has refused it for that reason.
 pub(crate) fn gate_abandoned_keys(member: &Member) {
-    // This is read before the fence, because it becomes None once the fence is raised. In the other order, both could be missed.
+    // This is read before the fence, because it becomes None once the fence is raised. In the other order,
+    // both could be missed.
     let unfenced = member.identity.replaced_by();
     let fence = member.cluster().lineage.fence.clone().filter(|fence| fence.is_failover);
     let standby = fence.map(|fence| fence.name).or(unfenced);

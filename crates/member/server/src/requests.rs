@@ -1,4 +1,5 @@
-//! The member as the host of `service`: it connects requests to the shard of the calling thread, to the leader and to the metrics.
+//! The member as the host of `service`: it connects requests to the shard of the calling thread, to the
+//! leader and to the metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,7 +66,8 @@ impl Member {
         consensus::propose_anonymously(self, command).await
     }
 
-    /// Waits until all entries that were committed before this call are applied here (ReadIndex, Raft thesis §6.4).
+    /// Waits until all entries that were committed before this call are applied here (ReadIndex, Raft thesis
+    /// §6.4).
     pub async fn linearize(&self) -> Result<(), Error> {
         if self.replication.upstream().is_some_and(|upstream| !upstream.is_current(self.now())) {
             self.metrics().read_indexes_failed.inc();

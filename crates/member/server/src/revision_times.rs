@@ -1,4 +1,6 @@
-//! Maintains the member's time index, which records when revisions were written, and saves it to disk for the next start. The index consists of *samples*, each of which pairs a time with the revision that was current then. `calls/times.rs` fetches missing samples from peers.
+//! Maintains the member's time index, which records when revisions were written, and saves it to disk for the
+//! next start. The index consists of *samples*, each of which pairs a time with the revision that was current
+//! then. `calls/times.rs` fetches missing samples from peers.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -51,7 +53,8 @@ impl TimeIndexFile {
     }
 }
 
-/// Loads the samples that were saved before the restart. Call it before any entry is applied. `last` is the index of the last entry in the log.
+/// Loads the samples that were saved before the restart. Call it before any entry is applied. `last` is the
+/// index of the last entry in the log.
 pub(crate) fn resume(member: &Member, last: u64) {
     member.time_index().fall_behind();
     let dir = member.config().dir();
@@ -122,10 +125,12 @@ pub fn revision_at(member: &Member, time: i64) -> Result<Found, UnknownTime> {
     member.time_index().at(time).map_err(|(until, since)| UnknownTime { time, until, since })
 }
 
-/// Takes a sample at each tick of the clock thread. On the leader, it also confirms the times up to which the index is complete.
+/// Takes a sample at each tick of the clock thread. On the leader, it also confirms the times up to which the
+/// index is complete.
 #[derive(Default)]
 pub(crate) struct Ticker {
-    /// A time and the commit index at that time. The time is confirmed once this member has applied that index.
+    /// A time and the commit index at that time. The time is confirmed once this member has applied that
+    /// index.
     awaited: Option<(i64, u64)>,
 }
 
@@ -137,7 +142,8 @@ impl Ticker {
         if raft.leader() == 0 {
             time_index.fall_behind();
         }
-        // The sample is taken before the confirmation, so that a leader that was paused does not confirm the time of its pause.
+        // The sample is taken before the confirmation, so that a leader that was paused does not confirm the
+        // time of its pause.
         time_index.sample(now);
         if raft.is_alone() {
             time_index.confirm(None);

@@ -39,7 +39,8 @@ use crate::shard::Shard;
 use crate::spawn;
 use crate::start::{Embedded, Role, prepare};
 
-/// The failure of a thread that the member needs. The process must stop, and nothing is acknowledged after it.
+/// The failure of a thread that the member needs. The process must stop, and nothing is acknowledged after
+/// it.
 #[derive(Debug)]
 pub struct ThreadFailure {
     /// The thread's name.
@@ -54,7 +55,8 @@ impl fmt::Display for ThreadFailure {
     }
 }
 
-/// The future that serves the connections of one runtime thread. It is boxed where it is created, because otherwise each calling crate would compile all of its code again.
+/// The future that serves the connections of one runtime thread. It is boxed where it is created, because
+/// otherwise each calling crate would compile all of its code again.
 pub type Serving = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A member with its threads running.
@@ -238,7 +240,8 @@ impl Server {
             let host = shared();
             server.follower = Some(server.spawn("replica", move || follower::run(&host, unapplied)));
         }
-        // Applies the entries in the log, and makes the only voter a leader, without waiting for the first tick.
+        // Applies the entries in the log, and makes the only voter a leader, without waiting for the first
+        // tick.
         member.inbox().tick(1, false);
         member.drive();
         Ok(server)
@@ -249,8 +252,9 @@ impl Server {
         &self.member
     }
 
-    /// Starts the runtime threads, each when [`Member::threads`] needs it. On each of them `serve(shard)` returns the future that accepts
-    /// and serves connections. All threads run until all of these futures have ended.
+    /// Starts the runtime threads, each when [`Member::threads`] needs it. On each of them `serve(shard)`
+    /// returns the future that accepts and serves connections. All threads run until all of these futures
+    /// have ended.
     pub fn serve(&mut self, serve: impl Fn(usize) -> Serving + Send + Sync + 'static) -> std::io::Result<()> {
         let member = Arc::clone(&self.member);
         let failures = self.failures.clone();
@@ -265,21 +269,26 @@ impl Server {
         Ok(())
     }
 
-    /// Sets the function that [`Server::stop`] calls to turn clients away, before it closes any stream. Otherwise a client whose watch was closed would log in here again, and then resume the watch with a token that the next process does not know.
+    /// Sets the function that [`Server::stop`] calls to turn clients away, before it closes any stream.
+    /// Otherwise a client whose watch was closed would log in here again, and then resume the watch with a
+    /// token that the next process does not know.
     pub fn send_clients_away_with(&mut self, send_away: impl FnOnce() + Send + Sync + 'static) {
         self.send_clients_away = Some(Box::new(send_away));
     }
 
-    /// Stops the member within a bounded time: transfers the leadership, closes the streams, closes each connection once its requests are served, applies and flushes the committed entries, and closes the WAL.
+    /// Stops the member within a bounded time: transfers the leadership, closes the streams, closes each
+    /// connection once its requests are served, applies and flushes the committed entries, and closes the
+    /// WAL.
     ///
-    /// A background job, such as a hash, may hold the database a little longer. To open it again in this process, drop
-    /// all references to the member, and wait on the result.
+    /// A background job, such as a hash, may hold the database a little longer. To open it again in this
+    /// process, drop all references to the member, and wait on the result.
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         let began = member.now();
         scheduled::wind_down(&member);
         wait(replicas::dismiss(&member));
-        // After a handover to a replica, the leadership is not transferred, because the other members are stopping too.
+        // After a handover to a replica, the leadership is not transferred, because the other members are
+        // stopping too.
         if !crate::is_superseded(&member) {
             wait(controllers::leadership::hand_over(&*member));
         }
@@ -326,16 +335,20 @@ impl Server {
     }
 }
 
-/// The state that the runtime threads share. Each of these threads starts the next one when the load needs it.
+/// The state that the runtime threads share. Each of these threads starts the next one when the load needs
+/// it.
 struct Shards {
     member: Arc<Member>,
     failures: mpsc::UnboundedSender<ThreadFailure>,
     serve: Box<dyn Fn(usize) -> Serving + Send + Sync>,
-    /// The revision when the first shard started, after which every shard's watchers begin. The current revision at a later shard's start could be ahead of events that are still on their way to its mailbox.
+    /// The revision when the first shard started, after which every shard's watchers begin. The current
+    /// revision at a later shard's start could be ahead of events that are still on their way to its mailbox.
     revision: i64,
-    /// Each thread holds a receiver until its own work is finished, so the channel closes when all threads are done.
+    /// Each thread holds a receiver until its own work is finished, so the channel closes when all threads
+    /// are done.
     serving: watch::Sender<()>,
-    /// Each thread holds the read lock while it polls tasks. A task that has moved may still have timers of another runtime, so a runtime shuts down only after it has got the write lock.
+    /// Each thread holds the read lock while it polls tasks. A task that has moved may still have timers of
+    /// another runtime, so a runtime shuts down only after it has got the write lock.
     polling: RwLock<()>,
 }
 
@@ -350,7 +363,8 @@ impl Shards {
                 let Ok(runtime) = runtime.blocking_recv() else { return Ok(()) };
                 let polling = self.polling.read();
                 let next = runtime.block_on(async {
-                    // `run_shard` is polled first, so that the thread has its shard before it serves anything.
+                    // `run_shard` is polled first, so that the thread has its shard before it serves
+                    // anything.
                     tokio::select! {
                         biased;
                         () = self.run_shard(number) => Err("its task panicked"),
@@ -364,7 +378,8 @@ impl Shards {
                 Ok(())
             },
         )?;
-        // The runtime is built after the thread has started. In the other order, a failed spawn would drop a runtime inside the calling runtime, which tokio forbids.
+        // The runtime is built after the thread has started. In the other order, a failed spawn would drop a
+        // runtime inside the calling runtime, which tokio forbids.
         let _ = hand_over.send(Builder::new_current_thread().enable_io().enable_time().build()?);
         Ok(thread)
     }
@@ -376,7 +391,9 @@ impl Shards {
         let task =
             Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
         threads.enter(number);
-        // The shard runs in a task of its own, or each request would also poll all controllers. When the load falls, the task moves to another thread together with the connections whose watch streams it has, so that events do not wake this thread.
+        // The shard runs in a task of its own, or each request would also poll all controllers. When the load
+        // falls, the task moves to another thread together with the connections whose watch streams it has,
+        // so that events do not wake this thread.
         let (alive, ended) = oneshot::channel::<()>();
         let task = async move {
             task.await;
@@ -428,7 +445,8 @@ fn spawn_essential<E: fmt::Display>(
     run: impl FnOnce() -> Result<(), E> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     let thread = name.to_owned();
-    // These threads get a large stack, because applying must handle transactions that are nested as deeply as etcd accepts.
+    // These threads get a large stack, because applying must handle transactions that are nested as deeply as
+    // etcd accepts.
     let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(api::limits::TXN_STACK_BYTES);
     spawn::thread_with(builder, move || {
         let cause = match catch_unwind(AssertUnwindSafe(run)) {

@@ -1,6 +1,8 @@
 //! The [`engine::Shard`] of each runtime thread, and the task that runs it.
 //!
-//! A request uses the shard of the thread that it runs on. A watch stream keeps its shard when its connection moves to another thread, so a shard needs a lock. The shard's task holds the lock for a whole poll, so other threads never see the shard in the middle of a poll.
+//! A request uses the shard of the thread that it runs on. A watch stream keeps its shard when its connection
+//! moves to another thread, so a shard needs a lock. The shard's task holds the lock for a whole poll, so
+//! other threads never see the shard in the middle of a poll.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -36,7 +38,8 @@ pub(crate) struct Shard {
     member: Arc<Member>,
     pipeline: engine::Shard<TaskWaiter<ProposalResult>, TaskWaiter<Confirmed>>,
     watch_rights: RefCell<WatchRights>,
-    /// [`crate::is_superseded`] at the last sweep. If it is set, watch streams close, so that their clients switch to the new cluster.
+    /// [`crate::is_superseded`] at the last sweep. If it is set, watch streams close, so that their clients
+    /// switch to the new cluster.
     is_superseded: Cell<bool>,
 }
 
@@ -78,16 +81,20 @@ impl Shard {
         let mut mail = Mail::default();
         // Timers are replaced and not reset, so that they follow this task to another thread.
         let mut sweep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        // Holds at most one `yield_now`, which completes once all ready tasks and sockets of this thread have been served. That begins the shard's next *turn*, in which it continues with work that it has deferred.
+        // Holds at most one `yield_now`, which completes once all ready tasks and sockets of this thread have
+        // been served. That begins the shard's next *turn*, in which it continues with work that it has
+        // deferred.
         let mut turn = FuturesUnordered::new();
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut round = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut round_at = None;
         std::future::poll_fn(|context| {
             let shard = shard.lock();
-            // The sweep timer is not polled while the shard is idle, so the thread sleeps until a request or a stream wakes this task.
+            // The sweep timer is not polled while the shard is idle, so the thread sleeps until a request or
+            // a stream wakes this task.
             while !shard.pipeline.is_idle() && sweep.as_mut().poll(context).is_ready() {
-                // Sweeps are aligned to multiples of `SWEEP`, so that the shards on one thread share a wake-up.
+                // Sweeps are aligned to multiples of `SWEEP`, so that the shards on one thread share a
+                // wake-up.
                 let late = Duration::from_nanos((shard.member.now().as_nanos() % SWEEP.as_nanos()) as u64);
                 sweep.set(tokio::time::sleep(SWEEP - late));
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
@@ -160,12 +167,14 @@ impl Shard {
         self.pipeline.poll_stream(&*self.member, stream, context)
     }
 
-    /// Assigns the watchers of a stream to this user, whose permissions apply from now on. Returns the keys that the user may read.
+    /// Assigns the watchers of a stream to this user, whose permissions apply from now on. Returns the keys
+    /// that the user may read.
     pub(crate) fn set_watching_user(&self, stream: StreamId, identity: Identity) -> Readable {
         self.watch_rights.borrow_mut().set_user(self.member.auth(), stream, identity)
     }
 
-    /// Whether the user of a stream may read the keys of all its watchers. If the check needs several steps, this returns false, and `waker` is woken when the check is done.
+    /// Whether the user of a stream may read the keys of all its watchers. If the check needs several steps,
+    /// this returns false, and `waker` is woken when the check is done.
     fn may_send(&self, stream: StreamId, waker: &Waker) -> bool {
         let auth = self.member.auth();
         let mut rights = self.watch_rights.borrow_mut();
@@ -173,7 +182,8 @@ impl Shard {
         rights.is_settled(auth) || self.hub(|hub| rights.may_send(auth, hub, stream, revision(), waker))
     }
 
-    /// After a change of users or roles, rechecks the next part of this shard's watchers, and cancels those that have lost their permission.
+    /// After a change of users or roles, rechecks the next part of this shard's watchers, and cancels those
+    /// that have lost their permission.
     fn end_revoked_watches(&self) {
         let auth = self.member.auth();
         let mut rights = self.watch_rights.borrow_mut();

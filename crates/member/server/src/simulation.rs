@@ -1,4 +1,5 @@
-//! The trait through which the simulator replaces the disk and the network, in order to run a whole start: [`crate::prepare`], and then [`crate::open`].
+//! The trait through which the simulator replaces the disk and the network, in order to run a whole start:
+//! [`crate::prepare`], and then [`crate::open`].
 
 use std::fmt::Debug;
 use std::sync::Arc;

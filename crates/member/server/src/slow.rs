@@ -1,6 +1,7 @@
 //! Logs slow requests, with etcd's lines and fields, and their slow steps.
 //!
-//! Fast requests cost nothing here: they are timed for the metrics anyway, and text is made only for slow ones.
+//! Fast requests cost nothing here: they are timed for the metrics anyway, and text is made only for slow
+//! ones.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
@@ -80,7 +81,8 @@ fn took_too_long(
     );
 }
 
-/// Logs a slow proposal that began at `began`, with the time that it waited and the time to apply it. `reply` is None if the proposal was not applied.
+/// Logs a slow proposal that began at `began`, with the time that it waited and the time to apply it. `reply`
+/// is None if the proposal was not applied.
 pub(crate) fn proposed(
     data: &[u8],
     began: Duration,
@@ -119,7 +121,8 @@ pub(crate) fn proposed(
     trace(operation, &detail, took, &steps);
 }
 
-/// The names of the steps of a read. The first two are etcd's names, and the third covers several of etcd's steps.
+/// The names of the steps of a read. The first two are etcd's names, and the third covers several of etcd's
+/// steps.
 pub const READ_STEPS: [&str; 3] = [
     "agreement among raft nodes before linearized reading",
     "get authentication metadata",
@@ -136,7 +139,8 @@ fn trace_read(operation: &str, detail: &[(&str, String)], steps: ReadSteps) {
     trace(operation, detail, steps.read - steps.began, &times);
 }
 
-/// Logs a range that took longer than `--warning-apply-duration`. `extent` is the number of its records and their bytes.
+/// Logs a range that took longer than `--warning-apply-duration`. `extent` is the number of its records and
+/// their bytes.
 pub fn slow_range(
     member: &Member,
     request: &RangeRequest,
@@ -171,7 +175,8 @@ pub(crate) fn range(
     }
 }
 
-/// Logs a read-only transaction and its steps, if it was slow. As in etcd, the warning leaves out the read round.
+/// Logs a read-only transaction and its steps, if it was slow. As in etcd, the warning leaves out the read
+/// round.
 pub(crate) fn read_txn(
     member: &Member,
     request: &TxnRequest,

@@ -1,4 +1,5 @@
-//! The files of received snapshots, and the threads that stream snapshots to members, replicas and clients. [`controllers::snapshots`] has the design.
+//! The files of received snapshots, and the threads that stream snapshots to members, replicas and clients.
+//! [`controllers::snapshots`] has the design.
 
 mod pieces;
 pub(crate) mod save;
@@ -24,7 +25,8 @@ pub(crate) fn incoming_path(dir: &Path, index: Index) -> PathBuf {
     dir.join(snapshot::file_name(index))
 }
 
-/// The member list that came in the Raft message of the snapshot at `index`. It is empty if the message had none.
+/// The member list that came in the Raft message of the snapshot at `index`. It is empty if the message had
+/// none.
 pub(crate) fn incoming_members(dir: &Path, index: Index) -> io::Result<Vec<u8>> {
     match fs::read(dir.join(snapshot::members_file_name(index))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -32,7 +34,8 @@ pub(crate) fn incoming_members(dir: &Path, index: Index) -> io::Result<Vec<u8>> 
     }
 }
 
-/// Saves the member list from a snapshot's Raft message, so that a start can finish an install that a crash has interrupted. The snapshot file itself is already durable.
+/// Saves the member list from a snapshot's Raft message, so that a start can finish an install that a crash
+/// has interrupted. The snapshot file itself is already durable.
 pub(crate) fn keep_members(dir: &DataDir, index: Index, members: &[u8]) -> io::Result<()> {
     if members.is_empty() {
         return Ok(());
@@ -57,7 +60,8 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let _ = member.backend().remove_kept(Some(index.0));
 }
 
-/// Starts a thread that reads the database into the page cache, to speed up the thread that exports it. Errors are ignored, because the exporting thread reports them.
+/// Starts a thread that reads the database into the page cache, to speed up the thread that exports it.
+/// Errors are ignored, because the exporting thread reports them.
 fn read_ahead(member: &Member) {
     let backend = member.backend().clone();
     let _ = crate::spawn::thread("read-ahead", move || {

@@ -1,5 +1,5 @@
-//! Starts threads and blocking tasks. The work is boxed, so that the code of std and tokio that starts it is compiled once, and
-//! not again for each closure.
+//! Starts threads and blocking tasks. The work is boxed, so that the code of std and tokio that starts it is
+//! compiled once, and not again for each closure.
 
 use std::any::Any;
 use std::io;
@@ -33,9 +33,11 @@ pub(crate) fn blocking<T: Send + 'static>(
     async { Ok(*task.await?.downcast().expect("the work returns a `T`")) }
 }
 
-/// Returns the function that spawns a read which has to wait for the disk. The first call sets the number of threads for such reads in this process.
+/// Returns the function that spawns a read which has to wait for the disk. The first call sets the number of
+/// threads for such reads in this process.
 ///
-/// The allocator keeps about 2 MB for each thread, so all shards share one pool. The pool of a shard's own runtime would start a further thread whenever a read arrives before the previous read's thread is idle.
+/// The allocator keeps about 2 MB for each thread, so all shards share one pool. The pool of a shard's own
+/// runtime would start a further thread whenever a read arrives before the previous read's thread is idle.
 pub(crate) fn disk_reads(threads: usize) -> fn(service::BlockingJob) {
     static THREADS: OnceLock<Runtime> = OnceLock::new();
     THREADS.get_or_init(|| {

@@ -1,4 +1,6 @@
-//! Prepares the data directory for a start. [`controllers::start`] chooses each step from the directory's contents, the flags and the result of the previous step. This module runs the steps, until the process can run as a member or as a replica.
+//! Prepares the data directory for a start. [`controllers::start`] chooses each step from the directory's
+//! contents, the flags and the result of the previous step. This module runs the steps, until the process can
+//! run as a member or as a replica.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -35,7 +37,8 @@ pub enum Role {
 /// A step that may wait for other machines indefinitely.
 pub type Waiting<'a> = Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + 'a>>;
 
-/// What a start needs from the program that runs it: ports, discovery and signals. The default methods suit a program that lists all members in its settings.
+/// What a start needs from the program that runs it: ports, discovery and signals. The default methods suit a
+/// program that lists all members in its settings.
 pub trait Launcher {
     /// Finds the cluster of a machine without data, and enters its members in `config`.
     fn search(&mut self, config: &mut Config) -> Result<StepResult, StartError> {
@@ -47,7 +50,8 @@ pub trait Launcher {
         Ok(StepResult::RepairBlocked)
     }
 
-    /// Tries once to restore the newest backup, and pauses after a failure. Returns `Some` only if there are no backups.
+    /// Tries once to restore the newest backup, and pauses after a failure. Returns `Some` only if there are
+    /// no backups.
     fn restore(&mut self, _config: &Config) -> Result<Option<StepResult>, StartError> {
         Err(StartError::Cluster(
             "an embedded member cannot restore a backup at startup; restore the data directory before you \
@@ -120,7 +124,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
         let predecessor = || found.predecessor.expect("only a removed member takes this step");
         launcher.begin(step);
         if matches!(step, Step::Bootstrap | Step::Join | Step::Resume | Step::Follow) {
-            // The process is about to run, so the record that blocks `--restore-if-empty` is obsolete. Errors are ignored, because opening the member reports a failing disk.
+            // The process is about to run, so the record that blocks `--restore-if-empty` is obsolete. Errors
+            // are ignored, because opening the member reports a failing disk.
             let dir = config.dir();
             let _ = dir.update(|state| state.operations.held_restore = None);
             if is_first_start && config.directory_warning.is_none() {
@@ -136,7 +141,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Repair => {
                 result = Some(launcher.repair(config)?);
                 if result == Some(StepResult::Admitted) {
-                    // The record of an earlier promotion was set aside with the data, so an outdated `--replica-of` is recorded again.
+                    // The record of an earlier promotion was set aside with the data, so an outdated
+                    // `--replica-of` is recorded again.
                     directory::keep_former_sources(config)?;
                 }
             }
@@ -177,7 +183,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                     }
                     _ => unreachable!("only these lead here"),
                 }
-                // The search is repeated only with `--join`: it alone can find something new, and a discovery service accepts a member only once. There is no search while a restore is running.
+                // The search is repeated only with `--join`: it alone can find something new, and a discovery
+                // service accepts a member only once. There is no search while a restore is running.
                 let searches = !config.duties.join.is_empty() && !contents(&config.dir())?.is_restoring;
                 result = (!searches).then_some(StepResult::NoCluster);
             }
@@ -198,7 +205,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Empty => {
                 db_hard_link::empty(config)?;
                 is_first_start = true;
-                // The scripts for etcd that have emptied the folders will look for `snap/db` again, so the hard link is needed.
+                // The scripts for etcd that have emptied the folders will look for `snap/db` again, so the
+                // hard link is needed.
                 config.is_named_etcd = true;
             }
             Step::AdoptCopy => db_hard_link::adopt_copy(config)?,
@@ -214,7 +222,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::BeginLog => directory::begin_following(config, replica())?,
             Step::Promote => {
                 directory::promote(config, replica())?;
-                // The promoted replica elects itself at once: its cluster has never had another member, and clients are waiting.
+                // The promoted replica elects itself at once: its cluster has never had another member, and
+                // clients are waiting.
                 config.duties.lone_start_delay = Duration::ZERO;
             }
             Step::JoinWithData => directory::join_with_data(config, &replica())?,
@@ -228,7 +237,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
     }
 }
 
-/// Syncs the `member` directory, so that the state on which this start acts is durable. A process that was killed may have left its last change unsynced.
+/// Syncs the `member` directory, so that the state on which this start acts is durable. A process that was
+/// killed may have left its last change unsynced.
 fn sync_names(dir: &DataDir) -> Result<(), StartError> {
     if dir.list(dir.member())?.is_empty() || planted::is("killed-change-stays-unsynced") {
         return Ok(());
@@ -247,7 +257,8 @@ fn share(ports: &[tls::Listener]) -> Vec<tls::Listener> {
     ports.iter().filter_map(|port| port.share().ok()?).collect()
 }
 
-/// Runs `step`, and meanwhile responds on the peer ports that this process is not a member yet. Other machines treat that response like no response.
+/// Runs `step`, and meanwhile responds on the peer ports that this process is not a member yet. Other
+/// machines treat that response like no response.
 pub async fn responding<T>(ports: &[tls::Listener], step: impl Future<Output = T>) -> T {
     let mut responders = tokio::task::JoinSet::new();
     for port in share(ports) {
@@ -268,7 +279,8 @@ fn set_aside(dir: &DataDir, id: u64) -> Result<(), datadir::Error> {
     Ok(())
 }
 
-/// Whether a repair can overcome this error of a start. If it can, the repair is recorded, so that the next start requests it.
+/// Whether a repair can overcome this error of a start. If it can, the repair is recorded, so that the next
+/// start requests it.
 pub fn repair_after(config: &Config, error: &StartError) -> bool {
     let found = || read(config).ok();
     match error {
@@ -365,7 +377,8 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
     Ok((directory, state))
 }
 
-/// Lists a data directory for a start. If the file names leave open whether the database was ever used, this also checks whether it has applied entries.
+/// Lists a data directory for a start. If the file names leave open whether the database was ever used, this
+/// also checks whether it has applied entries.
 ///
 /// # Errors
 /// A directory cannot be read.

@@ -1,4 +1,5 @@
-//! Finds the *survivors* of a disaster: the backups, members and replicas that may have newer entries than this process. A forced start or a promotion then compares its log with theirs ([`controllers::recovery`]).
+//! Finds the *survivors* of a disaster: the backups, members and replicas that may have newer entries than
+//! this process. A forced start or a promotion then compares its log with theirs ([`controllers::recovery`]).
 
 pub(crate) mod backups;
 
@@ -38,7 +39,8 @@ pub(crate) struct Found<'a> {
 enum Log<'a> {
     Saved(Box<SavedLog>),
     AtPeer(PeerClient<'a>, String),
-    /// The process has revealed only its revision or index. The string is the reason why it has not sent its log.
+    /// The process has revealed only its revision or index. The string is the reason why it has not sent its
+    /// log.
     Withheld(String),
 }
 
@@ -52,7 +54,8 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Returns the `timelines` of the backups, and the processes of this incarnation at `urls`. All URLs are queried concurrently.
+    /// Returns the `timelines` of the backups, and the processes of this incarnation at `urls`. All URLs are
+    /// queried concurrently.
     pub(crate) async fn run(
         self,
         tail: &Tail,
@@ -67,7 +70,9 @@ impl<'a> Search<'a> {
         timelines.into_iter().map(Found::of_timeline).chain(processes).collect()
     }
 
-    /// Like [`Search::run`] for the `standbys`. It also queries the processes at the URLs of the `members`, and checks whether they have a leader. Those count with any incarnation and any ID: such a process may have been forced already, or may be the member of which this directory is a copy.
+    /// Like [`Search::run`] for the `standbys`. It also queries the processes at the URLs of the `members`,
+    /// and checks whether they have a leader. Those count with any incarnation and any ID: such a process may
+    /// have been forced already, or may be the member of which this directory is a copy.
     pub(crate) async fn for_forced_start(
         self,
         tail: &Tail,
@@ -78,7 +83,8 @@ impl<'a> Search<'a> {
         let network = PeerClient::of(self.config);
         let query = async |url: &String| {
             let round = async {
-                // With `--force-new-cluster-drop-writes` a leader does not matter, because the operator has already decided.
+                // With `--force-new-cluster-drop-writes` a leader does not matter, because the operator has
+                // already decided.
                 !self.config.duties.force_new_cluster_drop_writes
                     && members::has_quorum(&network, url, FIRST_TIMEOUT).await
             };
@@ -93,7 +99,9 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// Queries the process at `url`. A process that does not send its log, for example without a common credential, still reveals its revision or its index. `counts` decides from the process's ID, cluster ID and incarnation whether it is a survivor.
+    /// Queries the process at `url`. A process that does not send its log, for example without a common
+    /// credential, still reveals its revision or its index. `counts` decides from the process's ID, cluster
+    /// ID and incarnation whether it is a survivor.
     async fn query(
         self,
         tail: &Tail,
@@ -158,7 +166,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether another process belongs to this cluster and incarnation. Incarnation 0 matches any other, because a lagging member may not know that the first incarnation has begun.
+    /// Whether another process belongs to this cluster and incarnation. Incarnation 0 matches any other,
+    /// because a lagging member may not know that the first incarnation has begun.
     fn is_peer(self, id: u64, cluster_id: u64, incarnation: u64) -> bool {
         let is_same = incarnation == self.incarnation || incarnation.min(self.incarnation) == 0;
         id != self.id && cluster_id == self.cluster_id && is_same
@@ -226,7 +235,8 @@ impl Survivor for Found<'_> {
     }
 }
 
-/// The message for newer writes that have survived, but cannot be appended to this process's log. `flag` is the flag that drops them.
+/// The message for newer writes that have survived, but cannot be appended to this process's log. `flag` is
+/// the flag that drops them.
 pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Option<String> {
     let (at, why) = compared.ahead.as_ref()?;
     let Found { name, advice, .. } = &found[*at];
@@ -245,7 +255,9 @@ pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
     }
 }
 
-/// Runs a comparison on a temporary thread and runtime, and blocks until it is done. The thread has a large stack, because the comparison applies entries. The runtime does not wait for reads that hang on a network file system.
+/// Runs a comparison on a temporary thread and runtime, and blocks until it is done. The thread has a large
+/// stack, because the comparison applies entries. The runtime does not wait for reads that hang on a network
+/// file system.
 pub(crate) fn wait<T: Send, F: Future<Output = Result<T, StartError>>>(
     work: impl FnOnce() -> F + Send,
 ) -> Result<T, StartError> {

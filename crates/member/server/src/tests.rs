@@ -59,7 +59,8 @@ fn read_mail(member: &Member, shard: usize, mut enough: impl FnMut(&mut Mail) ->
     }
 }
 
-/// Each thread makes one request at a time and waits for its response. If an input or a response were left unhandled, the thread would wait for ever.
+/// Each thread makes one request at a time and waits for its response. If an input or a response were left
+/// unhandled, the thread would wait for ever.
 #[test]
 fn no_input_is_left_unhandled_and_no_response_is_lost() {
     const SHARDS: usize = 4;

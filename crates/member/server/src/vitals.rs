@@ -1,4 +1,5 @@
-//! Measures the machine of this process for `cairn slow`: its disk, its CPU, and its links to the other members.
+//! Measures the machine of this process for `cairn slow`: its disk, its CPU, and its links to the other
+//! members.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -10,7 +11,8 @@ use parking_lot::Mutex;
 
 use crate::member::Member;
 
-/// A write to the WAL counts as slow if it lasts longer than this, including its sync. The problem `DiskSlow` has the same limit.
+/// A write to the WAL counts as slow if it lasts longer than this, including its sync. The problem `DiskSlow`
+/// has the same limit.
 const SLOW_SYNC: Duration = Duration::from_millis(16);
 
 /// The threads whose CPU times are read. Every request passes one of them.
@@ -33,7 +35,8 @@ struct Measurements {
     slow_sync_time: Duration,
     /// The part of an unfinished write's duration that earlier measurements have already counted.
     counted_of_running: Duration,
-    /// By how much the clock thread has overslept. Unlike the scheduler's times, this includes pauses of the whole process or machine.
+    /// By how much the clock thread has overslept. Unlike the scheduler's times, this includes pauses of the
+    /// whole process or machine.
     overslept: Duration,
     leader_changes: i64,
 }
@@ -91,7 +94,8 @@ pub fn measure_vitals(member: &Member) -> Activity {
     }
 }
 
-/// The IDs and names of the other members, without those that were added and have never started. A replica has none.
+/// The IDs and names of the other members, without those that were added and have never started. A replica
+/// has none.
 pub fn peer_names(member: &Member) -> Vec<(u64, String)> {
     let cluster = member.cluster();
     let peers = cluster.members.values().filter(|peer| peer.id != member.id() && !peer.name.is_empty());
@@ -110,7 +114,8 @@ fn link(member: &Member, id: u64, peer: String) -> LinkActivity {
     }
 }
 
-/// The times for which a thread has run and has waited for a CPU. The wait includes the throttling by a cgroup's quota.
+/// The times for which a thread has run and has waited for a CPU. The wait includes the throttling by a
+/// cgroup's quota.
 struct ThreadTimes {
     schedstat: File,
     /// The run time and the wait time at the last reading, in nanoseconds.
@@ -128,7 +133,8 @@ impl ThreadTimes {
             let mut times = ThreadTimes { schedstat, totals: [0; 2] };
             times.take().map(|_| times)
         };
-        // The number is limited, because a process that embeds many members has these threads for each member.
+        // The number is limited, because a process that embeds many members has these threads for each
+        // member.
         threads.filter_map(open).take(MAIN_THREADS.len()).collect()
     }
 

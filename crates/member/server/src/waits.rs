@@ -5,7 +5,8 @@ use api::problems::Kind;
 
 use crate::member::Member;
 
-/// One problem for each [task that keeps failing](controllers::waits), each recent panic, and each condition that blocks the peer or backup thread. Each message ends with the operator's next step.
+/// One problem for each [task that keeps failing](controllers::waits), each recent panic, and each condition
+/// that blocks the peer or backup thread. Each message ends with the operator's next step.
 pub fn waits(member: &Member) -> Vec<Problem> {
     let mut waits = controllers::waits::current(member);
     let cluster = member.cluster();

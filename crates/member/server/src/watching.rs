@@ -1,4 +1,5 @@
-//! The handle of a client's watch stream. The watchers themselves are in the *hub* of a shard, which matches events against all watchers of that shard.
+//! The handle of a client's watch stream. The watchers themselves are in the *hub* of a shard, which matches
+//! events against all watchers of that shard.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,8 +13,8 @@ use crate::shard::{Shard, SharedShard};
 /// How many watchers of a closed stream are removed in one step.
 const WATCHERS_PER_STEP: usize = 256;
 
-/// A client's watch stream. It stays in the shard of the thread that opened it, and its watchers are removed when it is
-/// dropped.
+/// A client's watch stream. It stays in the shard of the thread that opened it, and its watchers are removed
+/// when it is dropped.
 pub struct WatchStream {
     member: Arc<Member>,
     shard: SharedShard,
@@ -38,7 +39,8 @@ impl WatchStream {
         self.shard.lock()
     }
 
-    /// Assigns the stream's watchers to this user, and returns the keys that the user may read. A watcher is canceled when the user loses the permission for its keys.
+    /// Assigns the stream's watchers to this user, and returns the keys that the user may read. A watcher is
+    /// canceled when the user loses the permission for its keys.
     pub fn set_user(&self, identity: Identity) -> Readable {
         self.shard.lock().set_watching_user(self.id, identity)
     }
@@ -65,7 +67,8 @@ impl WatchStream {
 }
 
 impl Drop for WatchStream {
-    /// A stream with many watchers is closed in steps, between which the other connections of the thread are served.
+    /// A stream with many watchers is closed in steps, between which the other connections of the thread are
+    /// served.
     fn drop(&mut self) {
         let closing = Closing { shard: Arc::clone(&self.shard), id: self.id };
         if closing.step()

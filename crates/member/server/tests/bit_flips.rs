@@ -1,8 +1,9 @@
-//! Flips one bit in the store or the WAL of a member and starts it. It has its complete state, or refuses with the name of the
-//! file.
+//! Flips one bit in the store or the WAL of a member and starts it. It has its complete state, or refuses
+//! with the name of the file.
 //!
-//! `fbcf692/` has the files of a lone member of that release: 150 keys, a long value, deletions, a compaction, leases, a user
-//! and a role. It was killed, and its last three writes are only in the WAL, whose trailing zeros are left out.
+//! `fbcf692/` has the files of a lone member of that release: 150 keys, a long value, deletions, a
+//! compaction, leases, a user and a role. It was killed, and its last three writes are only in the WAL, whose
+//! trailing zeros are left out.
 
 use std::fs;
 use std::io::Read as _;
@@ -48,7 +49,8 @@ fn stopped() -> Image {
     FILES.map(|name| fs::read(directory.path().join(name)).unwrap())
 }
 
-/// Starts a member from these files, reads all of its state, and stops it. An error is damage that it reports.
+/// Starts a member from these files, reads all of its state, and stops it. An error is damage that it
+/// reports.
 fn start(directory: &Path, image: &Image) -> Result<State, String> {
     fs::create_dir_all(directory.join("member/wal")).unwrap();
     for (name, bytes) in FILES.iter().zip(image) {

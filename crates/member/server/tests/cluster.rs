@@ -39,7 +39,8 @@ fn all_members_return_the_same_responses() {
     stop_all(members);
 }
 
-/// Without the strict check, a change of members does not wait until connections have lasted for five seconds.
+/// Without the strict check, a change of members does not wait until connections have lasted for five
+/// seconds.
 fn without_strict_check(config: Config) -> Config {
     with_duties(config, |duties| duties.strict_reconfig_check = false)
 }
@@ -146,7 +147,8 @@ fn a_leader_hands_over_to_the_follower_that_does_not_stop() {
     }
 }
 
-/// A leader asks all members for their versions before it sets the cluster's. Another one may have set a later one by then.
+/// A leader asks all members for their versions before it sets the cluster's. Another one may have set a
+/// later one by then.
 #[test]
 fn a_proposal_bound_to_an_earlier_term_is_refused() {
     let directory = tempfile::tempdir().unwrap();
@@ -193,8 +195,8 @@ fn leadership_is_transferred_to_the_given_member() {
     stop_all(members);
 }
 
-/// Proposals that a follower forwards during a transfer reach the next leader: if one were lost, its request would
-/// time out.
+/// Proposals that a follower forwards during a transfer reach the next leader: if one were lost, its request
+/// would time out.
 #[test]
 fn no_forwarded_proposal_is_lost_during_a_transfer() {
     const MOVES: usize = 30;
@@ -233,9 +235,9 @@ fn samples(running: &RunningMember, name: &str) -> u64 {
 /// The size of the writes after which the log releases a segment, in MiB.
 const MUCH: usize = 70;
 
-/// A member that needs entries which the log no longer has gets a snapshot, and only one: another one would be made
-/// while it still checks the first, if that counted as delivered. Meanwhile it hears its leader and answers from its
-/// old state. Then it continues from the snapshot, and has the same data in the end.
+/// A member that needs entries which the log no longer has gets a snapshot, and only one: another one would
+/// be made while it still checks the first, if that counted as delivered. Meanwhile it hears its leader and
+/// answers from its old state. Then it continues from the snapshot, and has the same data in the end.
 #[test]
 #[ignore = "needs time"]
 fn a_member_behind_the_log_gets_one_snapshot() {
@@ -257,8 +259,8 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     for number in 0..MUCH {
         members[0].put(&format!("k{}", number % 7), &format!("{number}{big}")).unwrap();
     }
-    // The log drops entries that redb has flushed, which happens every few seconds. A flush is recorded after so many
-    // entries.
+    // The log drops entries that redb has flushed, which happens every few seconds. A flush is recorded after
+    // so many entries.
     for running in &members {
         wait_until("the log has let go of its first segment", || {
             running.put("small", "x").unwrap();
@@ -442,8 +444,8 @@ fn a_removed_member_leaves_one_line_of_metrics() {
     stop_all(members);
 }
 
-/// The leader accepts one change of members at a time. Changes that other clients request through a follower at the
-/// same time are answered as soon as it is their turn.
+/// The leader accepts one change of members at a time. Changes that other clients request through a follower
+/// at the same time are answered as soon as it is their turn.
 #[test]
 fn concurrent_membership_changes_all_get_responses() {
     const ROUNDS: usize = 20;
@@ -494,8 +496,8 @@ fn a_removed_leader_transfers_its_leadership() {
     stop_all(members);
 }
 
-/// The remaining time of a lease is checkpointed now and then, and a restart continues from the last checkpoint. A
-/// renewal clears it.
+/// The remaining time of a lease is checkpointed now and then, and a restart continues from the last
+/// checkpoint. A renewal clears it.
 #[test]
 fn a_checkpoint_keeps_a_restart_from_extending_a_lease() {
     const TTL: i64 = 1_000;

@@ -1,4 +1,5 @@
-//! Each check finds damaged members and names them, whichever member leads, and the alarm ends with its cause.
+//! Each check finds damaged members and names them, whichever member leads, and the alarm ends with its
+//! cause.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,8 +23,8 @@ fn quiet(config: Config) -> Config {
     with_duties(config, |duties| duties.compact_hash_check = false)
 }
 
-/// Three members at revision 4. The one at index `damaged` has lost the row of revision 3, as after an error of its
-/// disk. Reads do not notice that.
+/// Three members at revision 4. The one at index `damaged` has lost the row of revision 3, as after an error
+/// of its disk. Reads do not notice that.
 fn cluster(
     directory: &Path,
     damaged: impl Fn(usize) -> usize,

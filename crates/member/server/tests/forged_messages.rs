@@ -32,8 +32,8 @@ fn post(running: &RunningMember, message: Message) -> u16 {
     })
 }
 
-/// Without a leader, any sender may be a new one. An entry that no member can read would stop this one when it is
-/// applied, so it is refused before it reaches the log.
+/// Without a leader, any sender may be a new one. An entry that no member can read would stop this one when
+/// it is applied, so it is refused before it reaches the log.
 #[test]
 fn an_unreadable_entry_from_a_non_member_is_refused() {
     let directory = tempfile::tempdir().unwrap();

@@ -182,7 +182,8 @@ async fn wait_for_version(member: &Member, version: &str) {
     wait_for("the cluster's version", condition).await;
 }
 
-/// The space that a compaction frees goes back to the file system if it stays free, without a call of Defragment.
+/// The space that a compaction frees goes back to the file system if it stays free, without a call of
+/// Defragment.
 #[test]
 #[ignore = "needs time"]
 fn a_compaction_shrinks_the_file() {
@@ -236,8 +237,9 @@ fn a_compaction_shrinks_the_file() {
     }
 }
 
-/// etcd's alert `etcdDatabaseQuotaLowSpace` fires while the file has over 95% of the quota. Deleting a fifth of the keys does not make
-/// the file sparse, and three hours of checks would last longer than the test waits.
+/// etcd's alert `etcdDatabaseQuotaLowSpace` fires while the file has over 95% of the quota. Deleting a fifth
+/// of the keys does not make the file sparse, and three hours of checks would last longer than the test
+/// waits.
 #[test]
 fn the_file_shrinks_below_the_quota_once_the_data_do() {
     const QUOTA: u64 = 16 << 20;

@@ -258,8 +258,8 @@ fn a_directory_that_etcd_has_started_on_is_refused_until_its_file_is_removed() {
     run(settings, |_, _| async {});
 }
 
-/// A crash between a snapshot's record in the log and its install: the start completes it, and nothing is served before
-/// that.
+/// A crash between a snapshot's record in the log and its install: the start completes it, and nothing is
+/// served before that.
 #[test]
 fn an_interrupted_install_is_finished_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
@@ -292,7 +292,8 @@ fn an_interrupted_install_is_finished_at_the_start() {
         let state = raft::HardState { term: meta.term, vote: None, commit: meta.index };
         log.append_install(&meta, &state).and_then(|()| log.sync()).unwrap();
     }
-    // The same member if it has kept the converted state in place of the body, and one more of another leader.
+    // The same member if it has kept the converted state in place of the body, and one more of another
+    // leader.
     let kept = directory.path().join("kept");
     copy(&old, &kept);
     fs::remove_dir_all(settings_of(&kept).snapshot_dir()).unwrap();
@@ -320,8 +321,8 @@ fn an_interrupted_install_is_finished_at_the_start() {
     assert!(refused(settings_of(&lost)).is_damage());
 }
 
-/// A member stops at a committed entry of a later version, reports entry and version, and keeps the entry. It does so
-/// at every start, until the binary knows that version.
+/// A member stops at a committed entry of a later version, reports entry and version, and keeps the entry. It
+/// does so at every start, until the binary knows that version.
 #[test]
 fn an_entry_of_a_later_version_stops_the_member_and_is_kept() {
     let directory = tempfile::tempdir().unwrap();

@@ -28,8 +28,8 @@ use server::{ChangeError, Config, ControllerSettings, Error, Member, Secret};
 /// How much later than requested a timer of [`Staged`] fires.
 const LATE: Duration = Duration::from_micros(1);
 
-/// Member 1 of a staged cluster, in the role that a real member has. Its requests fail, its transfers never complete, its
-/// proposals are only recorded, and its clock advances only while it sleeps.
+/// Member 1 of a staged cluster, in the role that a real member has. Its requests fail, its transfers never
+/// complete, its proposals are only recorded, and its clock advances only while it sleeps.
 struct Staged<'a> {
     real: &'a Member,
     word: &'a str,
@@ -41,8 +41,8 @@ struct Staged<'a> {
 }
 
 impl<'a> Staged<'a> {
-    /// `word` has a letter per member, with IDs from 1. Voters are `H` (healthy), `N` (newly connected), `D` (down) or `v`
-    /// (never started). Learners are `L` (connected) or `l` (down).
+    /// `word` has a letter per member, with IDs from 1. Voters are `H` (healthy), `N` (newly connected), `D`
+    /// (down) or `v` (never started). Learners are `L` (connected) or `l` (down).
     fn new(real: &'a RunningMember, word: &'a str) -> Self {
         let mut cluster = Cluster::default();
         for (id, letter) in (1..).zip(word.chars()) {
@@ -380,7 +380,8 @@ fn a_machine_needs_the_secret_if_there_is_one_or_authentication_is_enabled() {
     }
 }
 
-/// Responds as a member of `version` to the next waiting connection, if it requests the version. Closes any other.
+/// Responds as a member of `version` to the next waiting connection, if it requests the version. Closes any
+/// other.
 fn serve_version(listener: &TcpListener, version: &str) -> bool {
     let Ok((mut stream, _)) = listener.accept() else { return false };
     stream.set_nonblocking(false).unwrap();

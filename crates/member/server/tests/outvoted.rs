@@ -11,7 +11,8 @@ use crate::support::{
     MemberSetup, RunningMember, elect, leader, restart, start_cluster, stop_all, wait_until, with_duties,
 };
 
-/// Three stopped members that have compacted all their history. The last one has lost the only row of a key, which no sum shows.
+/// Three stopped members that have compacted all their history. The last one has lost the only row of a key,
+/// which no sum shows.
 fn stopped_cluster(directory: &Path) -> Vec<MemberSetup> {
     let members = start_cluster(directory, &["a", "b", "c"]);
     let leads = &members[leader(&members)];

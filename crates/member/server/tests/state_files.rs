@@ -1,4 +1,5 @@
-//! What a member does with each combination of the files in its data directory. `state_files.txt` is the record.
+//! What a member does with each combination of the files in its data directory. `state_files.txt` is the
+//! record.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,8 +10,8 @@ use server::{Config, StartError};
 
 use crate::support::{MemberSetup, RunningMember, leader, start_cluster, stop_all, with_duties};
 
-/// The files that give a reason to distrust the data, or that record an unfinished operation. Each list has the
-/// alternatives for one file.
+/// The files that give a reason to distrust the data, or that record an unfinished operation. Each list has
+/// the alternatives for one file.
 const COMBINED: [&[&str]; 5] = [
     &["lost-entries"],
     &["outdated", "outdated=text"],

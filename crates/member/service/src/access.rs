@@ -1,10 +1,16 @@
 //! Identifies the caller of a request, and checks its permissions.
 //!
-//! [`admit`] checks only what the method's [`Requirement`] demands: any user, or the role `root`. The keys of a request are checked later.
+//! [`admit`] checks only what the method's [`Requirement`] demands: any user, or the role `root`. The keys of
+//! a request are checked later.
 //!
-//! A write carries its user's name, and the auth revision at which its member identified the user. When the write is applied, `apply::permission` lists everything that it needs: each key and range of each comparison and operation, in both branches, and the keys of each lease that it names. The first missing permission rejects it on every member, and so does an older auth revision.
+//! A write carries its user's name, and the auth revision at which its member identified the user. When the
+//! write is applied, `apply::permission` lists everything that it needs: each key and range of each
+//! comparison and operation, in both branches, and the keys of each lease that it names. The first missing
+//! permission rejects it on every member, and so does an older auth revision.
 //!
-//! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each member decides by itself which signed tokens have expired. Expiry therefore decides only who may start a call, and never what an entry does.
+//! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each
+//! member decides by itself which signed tokens have expired. Expiry therefore decides only who may start a
+//! call, and never what an entry does.
 
 use api::key_range::KeyRange;
 use api::tenants::compaction_counter;
@@ -46,13 +52,17 @@ pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether admission needs a read round, so that the caller is checked against the cluster's current users and not a stale copy. Requests for keys need none here: writes are checked when they are applied, and reads after their own read round.
+/// Whether admission needs a read round, so that the caller is checked against the cluster's current users
+/// and not a stale copy. Requests for keys need none here: writes are checked when they are applied, and
+/// reads after their own read round.
 fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     match method.requirement() {
         _ if method.skips_auth_wait() => false,
-        // The round runs even if authentication seems disabled, since this member may lag. Snapshots, hashes and diffs also rely on this round to see every acknowledged write.
+        // The round runs even if authentication seems disabled, since this member may lag. Snapshots, hashes
+        // and diffs also rely on this round to see every acknowledged write.
         Requirement::Root => true,
-        // `Browse` has no read round of its own, so that it also works without a leader. It relies on this one, which gives up if there is no leader.
+        // `Browse` has no read round of its own, so that it also works without a leader. It relies on this
+        // one, which gives up if there is no leader.
         Requirement::User if method == Method::Browse => true,
         Requirement::User => host.shared().auth.is_enabled(),
         Requirement::Open | Requirement::PerRequest => {
@@ -61,12 +71,14 @@ fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     }
 }
 
-/// If the token is newer than this member's state, waits for a read round. The member that issued the token may have applied more of the log.
+/// If the token is newer than this member's state, waits for a read round. The member that issued the token
+/// may have applied more of the log.
 pub async fn await_token(host: &impl ServiceHost, credentials: &Credentials) {
     let Some(token) = credentials.token.as_ref() else { return };
     let tokens = &host.service().settings.auth_token;
     if tokens.is_ahead(&host.shared().auth, token, host.status().applied(), host.now()) {
-        // One round covers all tokens issued so far, so a forged index in a token cannot delay the call any longer. If the round fails, the token is later refused as unknown.
+        // One round covers all tokens issued so far, so a forged index in a token cannot delay the call any
+        // longer. If the round fails, the token is later refused as unknown.
         let _ = host.read_index().await;
     }
 }
@@ -126,7 +138,9 @@ pub(crate) fn allow(host: &impl ServiceHost, caller: &Caller, needs: &[Need<'_>]
     permission::check(&host.shared().auth, &host.shared().lessor, caller, needs)
 }
 
-/// Checks the permissions of a write early. Call it before enforcing a limit that depends on stored keys, because that refusal would reveal something about the keys. The check at apply time still decides whether the write takes effect.
+/// Checks the permissions of a write early. Call it before enforcing a limit that depends on stored keys,
+/// because that refusal would reveal something about the keys. The check at apply time still decides whether
+/// the write takes effect.
 pub(crate) async fn allow_before_limit(
     host: &impl ServiceHost,
     call: &Call,
@@ -140,7 +154,8 @@ pub(crate) async fn allow_before_limit(
     Ok(())
 }
 
-/// Checks that a caller may compact. A tenant's user, who only raises its own floor, needs write permission for the tenant's compaction counter. All others need the role `root`.
+/// Checks that a caller may compact. A tenant's user, who only raises its own floor, needs write permission
+/// for the tenant's compaction counter. All others need the role `root`.
 pub(crate) fn allow_compaction(
     host: &impl ServiceHost,
     cluster: &apply::Cluster,
@@ -163,14 +178,16 @@ pub(crate) fn require_user(host: &impl ServiceHost, caller: &Caller) -> Result<(
     }
 }
 
-/// Checks that the token of a request that another member has forwarded belongs to a user with the role `root`.
+/// Checks that the token of a request that another member has forwarded belongs to a user with the role
+/// `root`.
 pub async fn require_root(host: &impl ServiceHost, token: Option<&str>) -> Result<(), auth::Error> {
     let credentials = Credentials { token: token.map(str::to_owned), common_name: None };
     await_token(host, &credentials).await;
     allow(host, &authenticate(host, &credentials)?, &[Need::Root])
 }
 
-/// Checks that the caller has the role `root`, according to this process's copy of the users. A login needs a quorum, so the caller may send its password instead of a token.
+/// Checks that the caller has the role `root`, according to this process's copy of the users. A login needs a
+/// quorum, so the caller may send its password instead of a token.
 pub async fn require_root_locally(
     host: &impl ServiceHost,
     call: &Call,
@@ -186,7 +203,8 @@ pub async fn require_root_locally(
     Ok(allow(host, &Caller { user: user.to_owned(), revision }, &[Need::Root])?)
 }
 
-/// The caller of a read that does not go through the log. Create it after the read round, and check it again after reading.
+/// The caller of a read that does not go through the log. Create it after the read round, and check it again
+/// after reading.
 pub struct Reader(pub(crate) Caller);
 
 impl Reader {
@@ -221,7 +239,8 @@ impl Reader {
         crate::floors::of_user(host, &self.0.user).filter(|_| !self.is_root(host))
     }
 
-    /// Checks that users and roles have not changed since the first check, so that what was read may be returned.
+    /// Checks that users and roles have not changed since the first check, so that what was read may be
+    /// returned.
     pub fn check_again(&self, host: &impl ServiceHost) -> Result<(), Error> {
         if self.0.revision != 0 && self.0.revision != host.shared().auth.revision() {
             return Err(auth::Error::OldRevision.into());
@@ -230,7 +249,8 @@ impl Reader {
     }
 }
 
-/// The caller of a long-lived stream. The stream is closed when the caller loses the permission that it needs, and is not affected by other changes of users.
+/// The caller of a long-lived stream. The stream is closed when the caller loses the permission that it
+/// needs, and is not affected by other changes of users.
 pub struct LongCall {
     identity: Identity,
     right: Right,

@@ -22,24 +22,30 @@ pub struct Call {
     pub method: Method,
     /// The client's credentials. They are checked at each use, since a token may expire during a call.
     pub credentials: Credentials,
-    /// When the client stops waiting, on the host's clock. The transport cancels the call then by dropping its future,
-    /// unless [`CallDetails::must_finish`] is set.
+    /// When the client stops waiting, on the host's clock. The transport cancels the call then by dropping
+    /// its future, unless [`CallDetails::must_finish`] is set.
     pub deadline: Option<Duration>,
-    /// Set if the call's work may continue after the client has canceled. The work learns of the cancellation through this link.
+    /// Set if the call's work may continue after the client has canceled. The work learns of the cancellation
+    /// through this link.
     pub link: Option<CallerLink>,
     /// None for calls that are not recorded.
     pub observer: Option<Arc<dyn CallObserver>>,
     /// The memory that the transport has reserved for a long request. A write keeps it until it is applied.
     pub memory: Option<RequestMemory>,
-    /// Whether a response that is sent in pieces is produced twice. The JSON gateway uses the first pass, the preview, to measure the length of its text.
+    /// Whether a response that is sent in pieces is produced twice. The JSON gateway uses the first pass, the
+    /// preview, to measure the length of its text.
     pub wants_previews: bool,
-    /// Whether the call has the metadata [`api::tenants::KEPT_HISTORY_HEADER`], which requests access to the history below the caller's floor.
+    /// Whether the call has the metadata [`api::tenants::KEPT_HISTORY_HEADER`], which requests access to the
+    /// history below the caller's floor.
     pub wants_kept_history: bool,
-    /// Whether the call has the metadata [`api::confirmation::HEADER`], which requests a quorum's confirmation that this member is up to date.
+    /// Whether the call has the metadata [`api::confirmation::HEADER`], which requests a quorum's
+    /// confirmation that this member is up to date.
     pub wants_confirmation: bool,
-    /// Whether the call has the metadata [`api::DIFFERING_DATA_HEADER`], which requests a snapshot even if this member's data has diverged.
+    /// Whether the call has the metadata [`api::DIFFERING_DATA_HEADER`], which requests a snapshot even if
+    /// this member's data has diverged.
     pub accepts_differing_data: bool,
-    /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
+    /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer
+    /// than its token lives.
     pub(crate) identity: Option<Identity>,
 }
 
@@ -79,7 +85,8 @@ pub trait CallObserver: Send + Sync {
     /// Reports a revision that a lock or an election has created on behalf of the client.
     fn wrote(&self, revision: i64);
 
-    /// Reports a finished step of the call. `is_nested` is true for the requests inside a lock or an election.
+    /// Reports a finished step of the call. `is_nested` is true for the requests inside a lock or an
+    /// election.
     fn observe(&self, event: &RequestEvent<'_>, is_nested: bool);
 }
 
@@ -102,7 +109,8 @@ pub struct CallDetails {
     pub request: String,
     /// Whether a method that can write has only read.
     pub only_read: bool,
-    /// Whether the call has begun work that cancellation would not stop. The transport must then run the call to completion.
+    /// Whether the call has begun work that cancellation would not stop. The transport must then run the call
+    /// to completion.
     pub must_finish: bool,
     /// Whether the call is a range with a limit.
     pub is_paged: bool,
@@ -112,7 +120,8 @@ pub struct CallDetails {
     pub sending: Sending,
 }
 
-/// The state of a response that is read while it is sent. The call lasts until the client has received the last piece.
+/// The state of a response that is read while it is sent. The call lasts until the client has received the
+/// last piece.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sending {
     /// The response is passed to the transport in one piece.
@@ -144,7 +153,8 @@ impl Call {
         }
     }
 
-    /// The observer, or `None` for a request inside a lock or an election. Waiting for a lock makes many reads, so only the writes of such calls are recorded, by `locks`.
+    /// The observer, or `None` for a request inside a lock or an election. Waiting for a lock makes many
+    /// reads, so only the writes of such calls are recorded, by `locks`.
     pub(crate) fn direct_observer(&self) -> Option<&dyn CallObserver> {
         self.observer.as_deref().filter(|_| self.identity.is_none())
     }

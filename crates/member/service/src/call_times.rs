@@ -18,7 +18,8 @@ pub struct CallTimes {
     pub client: Duration,
     /// Whether a tenant's limit has delayed the call.
     pub is_throttled: bool,
-    /// When the wait for the quorum began and ended, on the host's clock. `None` until the call's read or write has finished.
+    /// When the wait for the quorum began and ended, on the host's clock. `None` until the call's read or
+    /// write has finished.
     pub quorum: Option<(Duration, Duration)>,
     /// Whether the call has proposed an entry.
     pub has_proposed: bool,
@@ -27,7 +28,8 @@ pub struct CallTimes {
 /// Selects one of the waits in [`CallTimes`].
 pub(crate) type WaitKind = fn(&mut CallTimes) -> &mut Duration;
 
-/// A guard that adds its lifetime to one of the call's waits when it is dropped. So the last wait of a canceled call is recorded too.
+/// A guard that adds its lifetime to one of the call's waits when it is dropped. So the last wait of a
+/// canceled call is recorded too.
 pub struct TimedWait {
     observer: Arc<dyn CallObserver>,
     kind: WaitKind,

@@ -22,7 +22,8 @@ pub async fn member_list(
     }
     // The user is checked after the read round, since it may have been created just now.
     access::require_user(host, &access::caller(host, call)?)?;
-    // A client may replace its endpoints by this list. So a replica lists itself first, to keep the client, and then the members as a fallback.
+    // A client may replace its endpoints by this list. So a replica lists itself first, to keep the client,
+    // and then the members as a fallback.
     let cluster = host.shared().cluster.get();
     let members = host.as_replica().into_iter().chain(cluster.members.values().map(Member::from)).collect();
     // As in etcd, the header has no revision, since members are not part of the key space.

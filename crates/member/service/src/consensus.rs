@@ -27,9 +27,11 @@ pub type Outcome = Result<Reply, Rejection>;
 pub enum ProposalMode {
     /// The proposal fails after the request timeout, with an unknown outcome.
     Normal,
-    /// The proposal enters the log only in this term. Use it for a decision of that term's leader, which a later leader may have made obsolete.
+    /// The proposal enters the log only in this term. Use it for a decision of that term's leader, which a
+    /// later leader may have made obsolete.
     InTerm(Term),
-    /// The proposal ignores the request timeout, and waits until its outcome is known. Use it for a command that must be undone if its client has disconnected.
+    /// The proposal ignores the request timeout, and waits until its outcome is known. Use it for a command
+    /// that must be undone if its client has disconnected.
     UntilKnown,
 }
 
@@ -52,8 +54,8 @@ pub async fn propose_anonymously(
     propose(host, &Caller::default(), command, ProposalMode::Normal).await
 }
 
-/// Proposes a change of the members, waits until it is applied here, and returns the members after it. With `only_in`, the change
-/// enters the log only in that term.
+/// Proposes a change of the members, waits until it is applied here, and returns the members after it. With
+/// `only_in`, the change enters the log only in that term.
 pub async fn propose_change(
     host: &impl ServiceHost,
     change: Change,
@@ -85,8 +87,8 @@ pub(crate) async fn read_keys(host: &impl ServiceHost) -> Result<(), Error> {
     check_not_handed_over(host)
 }
 
-/// Prepares a serializable read at `revision`. If this member has not applied that revision, another member may
-/// have acknowledged it already, so the read waits for one round.
+/// Prepares a serializable read at `revision`. If this member has not applied that revision, another member
+/// may have acknowledged it already, so the read waits for one round.
 pub(crate) async fn reach_revision(host: &impl ServiceHost, revision: i64) -> Result<(), engine::Error> {
     // Planted: fresh-revision-refused.
     if revision > host.shared().store.current_revision() && !planted::is("fresh-revision-refused") {
@@ -120,7 +122,8 @@ pub(crate) async fn catch_up(host: &impl ServiceHost) -> Result<(), engine::Erro
     clock::race(caught_up, leaderless).await
 }
 
-/// Fails if the cluster has handed over to a promoted replica, because it then no longer has the newest keys and leases.
+/// Fails if the cluster has handed over to a promoted replica, because it then no longer has the newest keys
+/// and leases.
 pub(crate) fn check_not_handed_over(host: &impl ServiceHost) -> Result<(), Error> {
     if has_handed_over(host) { Err(Rejection::Fenced.into()) } else { Ok(()) }
 }
@@ -158,7 +161,8 @@ pub(crate) async fn execute<C: Command>(
     reply.map(|reply| (header(host, reply.revision), reply.body))
 }
 
-/// Like [`propose`], but also returns the time at which the entry was applied. Stores the encoded command in `entry`, for logs and traces. Once `link` is abandoned, the command is not added to any log.
+/// Like [`propose`], but also returns the time at which the entry was applied. Stores the encoded command in
+/// `entry`, for logs and traces. Once `link` is abandoned, the command is not added to any log.
 pub(crate) async fn propose_entry<C: Command>(
     host: &impl ServiceHost,
     caller: &Caller,
@@ -224,7 +228,8 @@ async fn applied(
             host.observe(&RequestEvent::ProposalFailed);
             Err(error)
         }
-        // `Postponed` never reaches a waiter, because the shard keeps such a request and retries it. A closed channel means that the member is stopping.
+        // `Postponed` never reaches a waiter, because the shard keeps such a request and retries it. A closed
+        // channel means that the member is stopping.
         Ok(ProposalResult::Postponed) | Err(_) => Err(engine::Error::Stopped),
     }
 }

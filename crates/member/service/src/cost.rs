@@ -1,4 +1,5 @@
-//! Estimates the time and memory of writes and transactions before they run. Time is counted in keys visited in the index. A request that names only single keys is estimated without reading the index.
+//! Estimates the time and memory of writes and transactions before they run. Time is counted in keys visited
+//! in the index. A request that names only single keys is estimated without reading the index.
 
 use api::etcdserverpb::compare::CompareTarget;
 use api::etcdserverpb::request_op::Request;
@@ -13,7 +14,8 @@ const STORED_KEY_COST: usize = 10;
 /// The most operations that a transaction without nesting has by default.
 const FEW_OPERATIONS: usize = 3 * 128;
 
-/// The memory of one operation in addition to its encoding. It covers the decoded forms here and at apply time, the record for the access log, and the response.
+/// The memory of one operation in addition to its encoding. It covers the decoded forms here and at apply
+/// time, the record for the access log, and the response.
 pub(crate) const OPERATION_BYTES: usize = 1 << 10;
 
 /// The cost of executing one operation, in visited keys.
@@ -45,7 +47,8 @@ pub(crate) fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
     stored.flatten().map_or(0, |stored| stored.records.bytes())
 }
 
-/// The bytes that the puts with `ignore_value` copy, in the larger branch of a transaction. All copies are in memory while it is applied.
+/// The bytes that the puts with `ignore_value` copy, in the larger branch of a transaction. All copies are in
+/// memory while it is applied.
 pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
     let kept = |op: &RequestOp| match &op.request {
         Some(Request::RequestPut(put)) => kept_by_put(store, put),
@@ -78,7 +81,8 @@ pub(crate) fn txn(store: &Store, request: &TxnRequest) -> Cost {
     estimate_txn(store, Store::cost, request)
 }
 
-/// The memory of a transaction's operations and results, with the matching keys counted exactly. Counting may take as long as the transaction itself.
+/// The memory of a transaction's operations and results, with the matching keys counted exactly. Counting may
+/// take as long as the transaction itself.
 pub(crate) fn counted_memory(store: &Store, request: &TxnRequest) -> usize {
     estimate_txn(store, Store::counted_cost, request)
         .memory
@@ -105,7 +109,8 @@ fn estimate_txn(store: &Store, estimator: Estimator, request: &TxnRequest) -> Co
     request.compare.iter().map(|one| compare(store, one)).chain([larger]).sum()
 }
 
-/// The number of comparisons and operations of a transaction, including nested ones. Nesting allows hundreds of thousands.
+/// The number of comparisons and operations of a transaction, including nested ones. Nesting allows hundreds
+/// of thousands.
 pub(crate) fn count_operations(request: &TxnRequest) -> usize {
     let nested = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(nested)) => 1 + count_operations(nested),
@@ -114,7 +119,8 @@ pub(crate) fn count_operations(request: &TxnRequest) -> usize {
     request.compare.len() + request.success.iter().chain(&request.failure).map(nested).sum::<usize>()
 }
 
-/// The overhead of `count` operations, whatever keys they touch. Up to [`FEW_OPERATIONS`] need no memory reservation.
+/// The overhead of `count` operations, whatever keys they touch. Up to [`FEW_OPERATIONS`] need no memory
+/// reservation.
 pub(crate) fn operations(count: usize) -> Cost {
     let memory = if count > FEW_OPERATIONS { count * OPERATION_BYTES } else { 0 };
     Cost { keys: count * OPERATION_COST, memory, ..Cost::default() }
@@ -129,7 +135,8 @@ pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
 const FREE_TXN_OPERATIONS: usize = 5;
 const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_COST <= crate::flow::CROWDED_WRITE_KEYS);
 
-/// Decodes a transaction if it needs no reservation, whatever the store holds: it has few operations, all on single keys, and copies no stored value. Otherwise returns `None`.
+/// Decodes a transaction if it needs no reservation, whatever the store holds: it has few operations, all on
+/// single keys, and copies no stored value. Otherwise returns `None`.
 pub fn free_txn(encoded: &EncodedTxn) -> Option<TxnRequest> {
     if encoded.operations(FREE_TXN_OPERATIONS) > FREE_TXN_OPERATIONS {
         return None;

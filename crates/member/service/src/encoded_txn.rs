@@ -1,7 +1,7 @@
 //! A transaction that is not decoded yet.
 //!
-//! An operation may have two bytes on the wire, and occupies hundreds when it is decoded. So the operations are counted in the
-//! encoding, and their memory is reserved first.
+//! An operation may have two bytes on the wire, and occupies hundreds when it is decoded. So the operations
+//! are counted in the encoding, and their memory is reserved first.
 
 use api::etcdserverpb::TxnRequest;
 use api::limits::TXN_DEPTH;
@@ -11,7 +11,8 @@ use prost::{DecodeError, Message};
 
 use crate::Error;
 
-/// The protobuf field numbers of `success` and `failure` in a `TxnRequest`. [`REQUEST_TXN`] is the number of the nested transaction in a `RequestOp`.
+/// The protobuf field numbers of `success` and `failure` in a `TxnRequest`. [`REQUEST_TXN`] is the number of
+/// the nested transaction in a `RequestOp`.
 const BRANCHES: [u32; 2] = [2, 3];
 const REQUEST_TXN: u32 = 4;
 
@@ -20,11 +21,13 @@ const REQUEST_TXN: u32 = 4;
 pub struct EncodedTxn(Bytes);
 
 impl EncodedTxn {
-    /// An upper bound for the number of comparisons and operations that decoding creates. Counting stops once it exceeds `most`.
+    /// An upper bound for the number of comparisons and operations that decoding creates. Counting stops once
+    /// it exceeds `most`.
     pub(crate) fn operations(&self, most: usize) -> usize {
         let mut counter = Counter { count: 0, most };
         match counter.txn(&self.0, TXN_DEPTH) {
-            // The encoding is malformed or too deep, but the real decoder may get further before it fails. So assume the worst case of two bytes per operation.
+            // The encoding is malformed or too deep, but the real decoder may get further before it fails. So
+            // assume the worst case of two bytes per operation.
             None if counter.count <= most => self.0.len() / 2,
             _ => counter.count,
         }
@@ -41,7 +44,8 @@ struct Counter {
 }
 
 impl Counter {
-    /// Counts the fields of an encoded transaction. Returns `None` if it is malformed or too deep, or has too many operations.
+    /// Counts the fields of an encoded transaction. Returns `None` if it is malformed or too deep, or has too
+    /// many operations.
     fn txn(&mut self, mut fields: &[u8], depth: usize) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         while !fields.is_empty() {
@@ -76,7 +80,8 @@ impl Message for EncodedTxn {
         Ok(())
     }
 
-    /// prost calls this only if the transaction is a field of another message. The field is decoded, encoded again and appended.
+    /// prost calls this only if the transaction is a field of another message. The field is decoded, encoded
+    /// again and appended.
     fn merge_field(
         &mut self,
         number: u32,

@@ -25,9 +25,11 @@ pub enum Error {
     Interrupted,
     /// The state machine returned the reply of another command.
     UnexpectedReply,
-    /// The name of a user or role is too long for a snapshot and for etcd's members. The number is its length in bytes.
+    /// The name of a user or role is too long for a snapshot and for etcd's members. The number is its length
+    /// in bytes.
     NameTooLong(usize),
-    /// The request would crash a member that runs etcd, or have a different effect there. The text describes what cannot be done.
+    /// The request would crash a member that runs etcd, or have a different effect there. The text describes
+    /// what cannot be done.
     RefusedInMixedCluster(&'static str),
     /// The [`crate::gate`] is closed. The request had no effect.
     ServesNoKeys {
@@ -55,12 +57,14 @@ pub enum Error {
     NoElectedLeader,
     /// The client is not the leader of the election.
     NotElectedLeader,
-    /// An error of a request inside a lock or an election. As in etcd, an `etcdserver:` error keeps its text but gets the code `Unknown`.
+    /// An error of a request inside a lock or an election. As in etcd, an `etcdserver:` error keeps its text
+    /// but gets the code `Unknown`.
     Nested(Box<Error>),
 }
 
 impl Error {
-    /// The code and the text for the client. The match has no wildcard, so that each new error gets both here.
+    /// The code and the text for the client. The match has no wildcard, so that each new error gets both
+    /// here.
     pub fn client_error(&self) -> (Code, Cow<'static, str>) {
         let etcd = |error: Etcd| (error.code(), error.message().into());
         let unknown = |text: &'static str| (Code::Unknown, text.into());
@@ -80,7 +84,8 @@ impl Error {
                 engine::Error::Timeout => Etcd::Timeout,
                 engine::Error::TimeoutLeaderFail => Etcd::TimeoutDueToLeaderFail,
                 engine::Error::TimeoutConnectionLost => Etcd::TimeoutDueToConnectionLost,
-                // etcd returns this error when it has no leader. After this code, Go's client retries even a write at its next endpoint.
+                // etcd returns this error when it has no leader. After this code, Go's client retries even a
+                // write at its next endpoint.
                 engine::Error::NotProposed => {
                     return (Code::DeadlineExceeded, "context deadline exceeded".into());
                 }
@@ -134,7 +139,8 @@ impl Error {
             Error::NoElectedLeader => unknown("election: no leader"),
             Error::NotElectedLeader => unknown("election: not leader"),
             Error::Nested(error) => match error.client_error() {
-                // The error of a fence keeps its code `Unavailable`, so that clients try their other endpoints.
+                // The error of a fence keeps its code `Unavailable`, so that clients try their other
+                // endpoints.
                 fenced if matches!(**error, Error::Rejected(Rejection::Fenced)) => fenced,
                 (_, text) if text.starts_with("etcdserver: ") => (Code::Unknown, text),
                 other => other,
@@ -142,7 +148,8 @@ impl Error {
         }
     }
 
-    /// For a write that had no effect and may be retried at another member, returns the actual reason. The client's error cannot include it, because clients retry only after certain fixed texts.
+    /// For a write that had no effect and may be retried at another member, returns the actual reason. The
+    /// client's error cannot include it, because clients retry only after certain fixed texts.
     pub fn reason_for_retry_elsewhere(&self) -> Option<String> {
         match self {
             Error::ServesNoKeys { reason, is_write: true } => Some(reason.to_string()),
@@ -151,7 +158,8 @@ impl Error {
         }
     }
 
-    /// Whether users or roles changed after the caller was identified. The request had no effect, and can be retried.
+    /// Whether users or roles changed after the caller was identified. The request had no effect, and can be
+    /// retried.
     pub fn is_old_auth_revision(&self) -> bool {
         matches!(self, Error::Rejected(Rejection::Auth(auth::Error::OldRevision)))
     }

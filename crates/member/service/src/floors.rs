@@ -1,8 +1,12 @@
-//! Presents history as each client must see it: compacted up to the client's floor (`apply::tenancy`), and with its tenant's own compaction counter.
+//! Presents history as each client must see it: compacted up to the client's floor (`apply::tenancy`), and
+//! with its tenant's own compaction counter.
 //!
-//! kube-apiserver coordinates its compactions through one fixed key, the *compaction counter*. Tenants must not share that key, so for a tenant's user it is replaced by an *alias*, a key that contains the tenant's name.
+//! kube-apiserver coordinates its compactions through one fixed key, the *compaction counter*. Tenants must
+//! not share that key, so for a tenant's user it is replaced by an *alias*, a key that contains the tenant's
+//! name.
 //!
-//! A request is checked or rewritten before it is read or proposed, so the store and the log need not know its client.
+//! A request is checked or rewritten before it is read or proposed, so the store and the log need not know
+//! its client.
 
 use api::etcdserverpb::compare::{CompareResult, TargetUnion};
 use api::etcdserverpb::request_op::Request;
@@ -15,7 +19,8 @@ use bytes::Bytes;
 
 use crate::{Call, Error, ServiceHost, access};
 
-/// A revision that every version of Cairn and etcd rejects as compacted in a transaction, if its branch is taken.
+/// A revision that every version of Cairn and etcd rejects as compacted in a transaction, if its branch is
+/// taken.
 const COMPACTED: i64 = -2;
 
 /// The floor of a user, if that is above the real compaction.
@@ -36,7 +41,8 @@ pub(crate) fn may_read_kept_history(host: &impl ServiceHost, call: &Call) -> boo
     call.wants_kept_history && access::is_root(host, call)
 }
 
-/// Refuses a revision that a restore or a promotion has skipped. The store would return the state before the skip, although the lost cluster may have used that revision for other data.
+/// Refuses a revision that a restore or a promotion has skipped. The store would return the state before the
+/// skip, although the lost cluster may have used that revision for other data.
 pub fn check_not_skipped(host: &impl ServiceHost, revision: i64) -> Result<(), Rejection> {
     let is_skipped = host.shared().cluster.read(|cluster| cluster.tenancy.is_skipped(revision));
     if is_skipped { Err(Rejection::Compacted) } else { Ok(()) }
@@ -59,7 +65,8 @@ pub(crate) fn has_floors(host: &impl ServiceHost) -> bool {
     host.shared().cluster.read(|cluster| cluster.tenancy.has_floors(&host.shared().store))
 }
 
-/// If the request names exactly the compaction counter and `user` belongs to a tenant, returns the tenant's own counter key.
+/// If the request names exactly the compaction counter and `user` belongs to a tenant, returns the tenant's
+/// own counter key.
 pub(crate) fn alias_of_user(
     host: &impl ServiceHost,
     user: &str,
@@ -74,7 +81,8 @@ pub(crate) fn alias_of_user(
         .read(|cluster| Some(compaction_counter(&cluster.tenancy.tenants().of_user(user)?.name)))
 }
 
-/// Like [`alias_of_user`], for the user of a call. A caller that cannot be identified gets no alias, and is refused later.
+/// Like [`alias_of_user`], for the user of a call. A caller that cannot be identified gets no alias, and is
+/// refused later.
 pub(crate) fn alias(host: &impl ServiceHost, call: &Call, key: &[u8], range_end: &[u8]) -> Option<Bytes> {
     if key != COMPACTION_COUNTER || !has_floors(host) {
         return None;
@@ -90,7 +98,8 @@ pub(crate) fn rename(host: &impl ServiceHost, call: &Call, key: &mut Bytes, rang
     }
 }
 
-/// Replaces the keys of a transaction by their aliases. Returns whether the transaction reads at a given revision, and so needs [`hide_history`].
+/// Replaces the keys of a transaction by their aliases. Returns whether the transaction reads at a given
+/// revision, and so needs [`hide_history`].
 pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnRequest) -> bool {
     txn.compare.iter_mut().for_each(|compare| rename(host, call, &mut compare.key, &compare.range_end));
     let mut reads_history = false;
@@ -108,9 +117,12 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
     reads_history
 }
 
-/// The transaction that creates a compaction counter, if `txn` expects one that is missing because of an alias.
+/// The transaction that creates a compaction counter, if `txn` expects one that is missing because of an
+/// alias.
 ///
-/// A client's alias changes when it joins or leaves a tenant, or when authentication is switched on or off. kube-apiserver accepts any version of the counter, but panics if the key is gone. The value 0 means that nothing is compacted.
+/// A client's alias changes when it joins or leaves a tenant, or when authentication is switched on or off.
+/// kube-apiserver accepts any version of the counter, but panics if the key is gone. The value 0 means that
+/// nothing is compacted.
 pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Option<TxnRequest> {
     let compare = txn.compare.first().filter(|compare| is_compaction_counter(&compare.key))?;
     let store = &host.shared().store;
@@ -134,7 +146,8 @@ pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Opti
     Some(TxnRequest { compare: vec![is_missing], success, ..TxnRequest::default() })
 }
 
-/// Makes the ranges of a transaction that read below the caller's floor fail as compacted. Call it after a read round.
+/// Makes the ranges of a transaction that read below the caller's floor fail as compacted. Call it after a
+/// read round.
 pub(crate) fn hide_history(host: &impl ServiceHost, call: &Call, txn: &mut TxnRequest) -> Result<(), Error> {
     if has_floors(host)
         && let Some(floor) = of_call(host, call, &access::caller(host, call)?)

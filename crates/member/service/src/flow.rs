@@ -1,6 +1,7 @@
 //! Flow control: admits the steps of a call to the member's budget (crate `admission`).
 //!
-//! Long requests and responses reserve memory, and long reads and writes wait for a turn. While few calls are in flight, a short call needs neither and is only counted.
+//! Long requests and responses reserve memory, and long reads and writes wait for a turn. While few calls are
+//! in flight, a short call needs neither and is only counted.
 
 mod disk_reads;
 
@@ -21,31 +22,39 @@ use crate::call_times::timed_turn;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, CallDetails, CallObserver, Error, ServiceHost, TimedWait};
 
-/// Responses with at most this many bytes of records are sent without a reservation, since the call itself occupies as much.
+/// Responses with at most this many bytes of records are sent without a reservation, since the call itself
+/// occupies as much.
 pub const SHORT_RESPONSE: usize = 4 << 10;
 
 /// The bytes of a long response that are read at a time.
 pub const PART: usize = 256 << 10;
 
-/// A read that may visit more keys than this runs on another thread, so that it does not block the other clients of its shard.
+/// A read that may visit more keys than this runs on another thread, so that it does not block the other
+/// clients of its shard.
 pub const LONG_READ_KEYS: usize = 2_048;
 
-/// A write that may visit more keys than this waits for a turn. So a short write is delayed by at most one long write, or a few milliseconds.
+/// A write that may visit more keys than this waits for a turn. So a short write is delayed by at most one
+/// long write, or a few milliseconds.
 const LONG_WRITE_KEYS: usize = 1_000;
 
-/// Replaces [`LONG_WRITE_KEYS`] while many calls are in flight, since thousands of medium writes would fill the log too.
+/// Replaces [`LONG_WRITE_KEYS`] while many calls are in flight, since thousands of medium writes would fill
+/// the log too.
 pub(crate) const CROWDED_WRITE_KEYS: usize = 150;
 
-/// How many proposals may be in flight before every further write needs a turn. The limit bounds latency, since each write, read round and renewal waits for the proposals before it.
+/// How many proposals may be in flight before every further write needs a turn. The limit bounds latency,
+/// since each write, read round and renewal waits for the proposals before it.
 const MAX_PROPOSALS_WITHOUT_TURN: u64 = 1_024;
 
-/// The minimum cost of a write's turn, in keys. Replicating, syncing and applying an entry takes as long as visiting this many.
+/// The minimum cost of a write's turn, in keys. Replicating, syncing and applying an entry takes as long as
+/// visiting this many.
 const ENTRY_KEYS: usize = 200;
 
-/// Converts a request's reserved bytes into the cost of its turn. This rate keeps about 8 MB of large values in the log at a time.
+/// Converts a request's reserved bytes into the cost of its turn. This rate keeps about 8 MB of large values
+/// in the log at a time.
 const RESERVED_BYTES_PER_KEY: usize = 128;
 
-/// The longest time that a large write waits for a flush before it is proposed anyway. It checks every [`FLUSH_POLL_INTERVAL`].
+/// The longest time that a large write waits for a flush before it is proposed anyway. It checks every
+/// [`FLUSH_POLL_INTERVAL`].
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -55,10 +64,12 @@ const MAX_UNRESERVED_CALLS: usize = 512;
 /// The memory of a short call, in addition to two copies of its request.
 const SHORT_CALL_BYTES: usize = 4 << 10;
 
-/// If the records in a write's response may need more memory than this, that memory is reserved before the write is proposed.
+/// If the records in a write's response may need more memory than this, that memory is reserved before the
+/// write is proposed.
 const LONG_WRITE_MEMORY: usize = 16 << 10;
 
-/// The pseudo-connection to which the budget charges all requests inside locks and elections. Together they get the share of one connection.
+/// The pseudo-connection to which the budget charges all requests inside locks and elections. Together they
+/// get the share of one connection.
 static LOCAL: LazyLock<Connection> = LazyLock::new(|| Connection::new("locks and elections".to_owned()));
 
 /// The memory of a long request, which its transport has reserved.
@@ -74,7 +85,8 @@ pub struct Flow {
     client: Client,
     /// Records the waits of the call.
     observer: Option<Arc<dyn CallObserver>>,
-    /// Whether an overloaded budget may refuse the call. False once the call has had an effect or has sent something; it then waits without limit.
+    /// Whether an overloaded budget may refuse the call. False once the call has had an effect or has sent
+    /// something; it then waits without limit.
     may_be_refused: bool,
     /// See [`Call::wants_previews`].
     pub wants_previews: bool,
@@ -167,7 +179,8 @@ impl Flow {
         self.budget.try_spare(resource, &self.client, bytes)
     }
 
-    /// Resizes `permit` to `bytes`, the memory of a stream's watchers. Returns false if the budget has no room for that.
+    /// Resizes `permit` to `bytes`, the memory of a stream's watchers. Returns false if the budget has no
+    /// room for that.
     pub fn hold_watchers(&self, permit: &mut Permit, bytes: usize) -> bool {
         self.budget.hold_watchers(&self.client, permit, bytes).is_ok()
     }
@@ -184,7 +197,8 @@ impl Flow {
         self.budget.enlarge_request(&self.client, permit, held, more).await.map_err(overloaded)
     }
 
-    /// Adds `bytes`, the memory of the decoded request, to the reservation for its `length` encoded bytes. Returns a copy of the call that holds the enlarged reservation.
+    /// Adds `bytes`, the memory of the decoded request, to the reservation for its `length` encoded bytes.
+    /// Returns a copy of the call that holds the enlarged reservation.
     pub(crate) async fn reserve_decoded(
         &self,
         call: &Call,
@@ -218,12 +232,14 @@ impl Flow {
     /// Waits for a turn on `resource`, for work that visits `keys` keys.
     pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
         let turn = pin!(self.budget.reserve(resource, &self.client, keys, self.queued(0)));
-        // The wait for a disk-read thread is already recorded as a wait for the disk, so it is not recorded again as a wait for a turn.
+        // The wait for a disk-read thread is already recorded as a wait for the disk, so it is not recorded
+        // again as a wait for a turn.
         let observer = self.observer.as_ref().filter(|_| resource != Resource::DiskReads);
         timed_turn(observer, turn).await.map_err(overloaded)
     }
 
-    /// Before work of `keys` keys on this shard's own thread, waits until other clients have had their share of the thread. Short work does not wait.
+    /// Before work of `keys` keys on this shard's own thread, waits until other clients have had their share
+    /// of the thread. Short work does not wait.
     pub async fn pace(&self, keys: usize) {
         if keys >= PACED_KEYS {
             let mut turn = Box::pin(self.budget.pace(&self.client, keys));
@@ -240,7 +256,8 @@ impl Flow {
         self.read_on(Resource::Reads, keys, work).await
     }
 
-    /// Like [`Flow::read`], on the pool of threads that `threads` names: [`Resource::Reads`] or [`Resource::DiskReads`].
+    /// Like [`Flow::read`], on the pool of threads that `threads` names: [`Resource::Reads`] or
+    /// [`Resource::DiskReads`].
     pub async fn read_on<T: Send + 'static>(
         &self,
         threads: Resource,
@@ -258,8 +275,8 @@ impl Flow {
     }
 }
 
-/// Refuses a transaction that would exceed the memory limit even if it ran alone. `kept` are the bytes of the values that it
-/// copies, which exist twice until they are flushed.
+/// Refuses a transaction that would exceed the memory limit even if it ran alone. `kept` are the bytes of the
+/// values that it copies, which exist twice until they are flushed.
 pub(crate) fn check_txn(host: &impl ServiceHost, cost: Cost, kept: usize) -> Result<(), Error> {
     let needed = cost.memory.saturating_add(2 * kept);
     match host.enforced_memory_limit() {
@@ -286,7 +303,8 @@ pub(crate) struct WritePermits {
 }
 
 impl WritePermits {
-    /// Call this before the proposal. If the write holds a turn or memory, the call must run until the write is applied, even if its client cancels.
+    /// Call this before the proposal. If the write holds a turn or memory, the call must run until the write
+    /// is applied, even if its client cancels.
     pub(crate) fn hold_until_applied(&self, call: &Call) {
         if self.response.is_some() || self.turn.is_some() || call.memory.is_some() {
             call.record(|details| details.must_finish = true);
@@ -329,12 +347,14 @@ async fn reserve_write(flow: Flow, cost: Cost, needs_turn: bool) -> Result<Write
     if !needs_turn {
         return Ok(WritePermits { response, turn: None });
     }
-    // `admit_call` has already charged the call's memory, so the call waits as a started one and cannot be refused.
+    // `admit_call` has already charged the call's memory, so the call waits as a started one and cannot be
+    // refused.
     let turn = flow.started().turn(Resource::Writes, cost.keys.max(ENTRY_KEYS)).await?;
     Ok(WritePermits { response, turn: Some(turn) })
 }
 
-/// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its own.
+/// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its
+/// own.
 pub(crate) fn admit_waiter(host: &impl ServiceHost, call: &Call) -> Result<StreamBuffer, Error> {
     let flow = Flow::of(host, call, b"");
     Ok(StreamBuffer::new(&flow.budget, Some(flow.connection()))
@@ -343,8 +363,8 @@ pub(crate) fn admit_waiter(host: &impl ServiceHost, call: &Call) -> Result<Strea
         .map_err(overloaded)?)
 }
 
-/// Delays a large write while the flusher is behind. Otherwise large writes would fill the write buffer, and all entries would
-/// wait for a flush.
+/// Delays a large write while the flusher is behind. Otherwise large writes would fill the write buffer, and
+/// all entries would wait for a flush.
 pub(crate) async fn wait_for_flush(host: &impl ServiceHost, call: &Call) {
     let until = host.now() + MAX_FLUSH_WAIT;
     while host.is_write_buffer_filling() && host.now() < until {
@@ -365,7 +385,8 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Counts a call as in flight, and reserves its memory if many are. `length` returns the length of the request.
+/// Counts a call as in flight, and reserves its memory if many are. `length` returns the length of the
+/// request.
 pub fn admit_call<'a>(
     host: &'a impl ServiceHost,
     call: &Call,
@@ -387,7 +408,8 @@ pub fn admit_call<'a>(
     Ok(in_flight)
 }
 
-/// Whether the method releases resources or keeps a leadership alive. Such calls get priority, so that the other calls of their connection cannot crowd them out.
+/// Whether the method releases resources or keeps a leadership alive. Such calls get priority, so that the
+/// other calls of their connection cannot crowd them out.
 fn frees_resources(method: Method) -> bool {
     matches!(
         method,

@@ -1,6 +1,9 @@
 //! The gate that stops a process from serving keys while its state is known to be corrupt or abandoned.
 //!
-//! While the gate is closed, each RPC whose response depends on this process's keys or leases fails with `Unavailable`, and so do the open watch streams. That includes writes: their comparisons, previous values and revisions come from the local state. Whatever an operator needs to examine, save or replace the process keeps working, and entries are still applied.
+//! While the gate is closed, each RPC whose response depends on this process's keys or leases fails with
+//! `Unavailable`, and so do the open watch streams. That includes writes: their comparisons, previous values
+//! and revisions come from the local state. Whatever an operator needs to examine, save or replace the
+//! process keeps working, and entries are still applied.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +31,8 @@ pub struct KeyGate {
 }
 
 impl KeyGate {
-    /// With a `reason`, closes the gate for `cause`; clients and probes get that text. With `None`, clears the cause. Returns whether anything changed.
+    /// With a `reason`, closes the gate for `cause`; clients and probes get that text. With `None`, clears
+    /// the cause. Returns whether anything changed.
     pub fn set(&self, cause: Cause, reason: Option<String>) -> bool {
         self.reasons.send_if_modified(|reasons| {
             let previous = match &reason {
@@ -66,7 +70,8 @@ impl KeyGate {
     }
 }
 
-/// Whether the response of a method depends on this process's keys or leases. The match has no wildcard, so that each new RPC must be classified here.
+/// Whether the response of a method depends on this process's keys or leases. The match has no wildcard, so
+/// that each new RPC must be classified here.
 fn needs_keys(method: Method) -> bool {
     use Method::*;
     match method {

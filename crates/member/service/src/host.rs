@@ -31,8 +31,8 @@ pub trait Consensus {
     /// The term, the leader, and the committed and applied indexes.
     fn status(&self) -> &RaftStatus;
 
-    /// Appends the entry that `encode` makes for a new request ID. The receiver completes when the entry is applied here, or has
-    /// failed.
+    /// Appends the entry that `encode` makes for a new request ID. The receiver completes when the entry is
+    /// applied here, or has failed.
     ///
     /// Entries that one thread submits without yielding enter the log in that order.
     fn submit_entry(
@@ -41,13 +41,15 @@ pub trait Consensus {
         encode: impl FnOnce(RequestId) -> Result<Proposal, engine::Error>,
     ) -> Result<oneshot::Receiver<ProposalResult>, engine::Error>;
 
-    /// Runs a read round (ReadIndex): completes when all entries that were committed before this call are applied here.
+    /// Runs a read round (ReadIndex): completes when all entries that were committed before this call are
+    /// applied here.
     fn read_index(&self) -> impl Future<Output = Result<(), engine::Error>> + Send;
 
     /// Completes when the leader differs from the one at the time of this call.
     fn next_leader(&self) -> impl Future<Output = ()> + Send;
 
-    /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be retried.
+    /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be
+    /// retried.
     fn renew_at_leader(
         &self,
         ids: &[i64],
@@ -55,7 +57,8 @@ pub trait Consensus {
         limit: Duration,
     ) -> impl Future<Output = Option<Vec<Renewed>>> + Send;
 
-    /// Makes one attempt to have the leader call [`crate::leases::time_to_live_as_leader`]. `Ok(None)` if it should be retried.
+    /// Makes one attempt to have the leader call [`crate::leases::time_to_live_as_leader`]. `Ok(None)` if it
+    /// should be retried.
     fn time_to_live_at_leader(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -97,7 +100,8 @@ pub trait ServiceHost: Consensus + Clock {
         false
     }
 
-    /// For a replica, the entry with which it lists itself first in `MemberList`, so that clients that follow the list keep using it. `None` for a member.
+    /// For a replica, the entry with which it lists itself first in `MemberList`, so that clients that follow
+    /// the list keep using it. `None` for a member.
     fn as_replica(&self) -> Option<api::etcdserverpb::Member> {
         None
     }
@@ -105,20 +109,24 @@ pub trait ServiceHost: Consensus + Clock {
     /// Completes when the process begins to stop.
     fn stopping(&self) -> impl Future<Output = ()> + Send;
 
-    /// Starts to remove the rows of a compaction that was applied. With `physical`, completes when they are gone from the disk.
+    /// Starts to remove the rows of a compaction that was applied. With `physical`, completes when they are
+    /// gone from the disk.
     fn remove_compacted(&self, revision: i64, physical: bool) -> impl Future<Output = ()> + Send;
 
     /// Starts a task that runs [`crate::renewals::forward`].
     fn spawn_renewal_forwarder(&self);
 
-    /// Hashes a password. Returns `current` if that is already a hash of this password with the configured cost, and otherwise a hash with a new salt.
+    /// Hashes a password. Returns `current` if that is already a hash of this password with the configured
+    /// cost, and otherwise a hash with a new salt.
     fn hash_password(
         &self,
         password: String,
         current: Option<String>,
     ) -> impl Future<Output = Result<String, Error>> + Send;
 
-    /// Whether `password` matches `hash`. The check must take equally long if there is no hash, so that its duration does not reveal which users exist. Checks are scheduled fairly between `client` addresses. `on_wrong` runs on the checking thread, so that a client cannot avoid it by canceling a slow login.
+    /// Whether `password` matches `hash`. The check must take equally long if there is no hash, so that its
+    /// duration does not reveal which users exist. Checks are scheduled fairly between `client` addresses.
+    /// `on_wrong` runs on the checking thread, so that a client cannot avoid it by canceling a slow login.
     fn verify_password(
         &self,
         client: Option<SocketAddr>,
@@ -222,7 +230,8 @@ pub fn header(host: &impl ServiceHost, revision: i64) -> ResponseHeader {
     }
 }
 
-/// When each step of a read ended, on the host's clock. A step that was not reached has the time of the one before it.
+/// When each step of a read ended, on the host's clock. A step that was not reached has the time of the one
+/// before it.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadSteps {
     /// The start of the read.
@@ -241,12 +250,14 @@ impl ReadSteps {
     }
 }
 
-/// A finished step of a request, for metrics, logs and traces. Times are on the host's clock. Each variant names its receiver: the host ([`ServiceHost::observe`]), the call's observer, or both.
+/// A finished step of a request, for metrics, logs and traces. Times are on the host's clock. Each variant
+/// names its receiver: the host ([`ServiceHost::observe`]), the call's observer, or both.
 #[allow(missing_docs)]
 pub enum RequestEvent<'a> {
     /// For the host: a proposal was refused or lost.
     ProposalFailed,
-    /// For the host: a command was applied here, or has failed. `entry` is empty if it was refused before it was encoded.
+    /// For the host: a command was applied here, or has failed. `entry` is empty if it was refused before it
+    /// was encoded.
     Proposed {
         op: Op,
         entry: &'a [u8],

@@ -1,8 +1,9 @@
 //! `Lease/LeaseKeepAlive`: the renewals of one stream.
 //!
-//! A client renews all of its leases on one stream, which may be a hundred thousand after a pause. So the requests that have arrived
-//! are renewed as a batch, and the next batch does not wait for them. Responses are in the order of the requests, except for expired
-//! leases: such a response waits until the lease is revoked, without delaying the others.
+//! A client renews all of its leases on one stream, which may be a hundred thousand after a pause. So the
+//! requests that have arrived are renewed as a batch, and the next batch does not wait for them. Responses
+//! are in the order of the requests, except for expired leases: such a response waits until the lease is
+//! revoked, without delaying the others.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -23,7 +24,9 @@ use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
 /// The most requests in a batch.
 const MAX_BATCH: usize = 1_000;
 
-/// The most batches in flight. Renewals that need a log entry share one across batches. While a long entry is applied, all batches wait. The limit is high so that requests are still read during that time; unread ones would also have to wait for the next entry.
+/// The most batches in flight. Renewals that need a log entry share one across batches. While a long entry is
+/// applied, all batches wait. The limit is high so that requests are still read during that time; unread ones
+/// would also have to wait for the next entry.
 const MAX_BATCHES: usize = 64;
 
 /// Replaces [`MAX_BATCHES`] while the process is close to its memory limit.
@@ -144,7 +147,8 @@ impl<E> Responses<E> {
     }
 }
 
-/// Waits for a request, and returns all that have arrived. It waits only for the first, so canceling it loses none.
+/// Waits for a request, and returns all that have arrived. It waits only for the first, so canceling it loses
+/// none.
 async fn receive<E>(
     requests: Option<&mut (impl Stream<Item = Result<LeaseKeepAliveRequest, E>> + Unpin)>,
 ) -> Option<Step<E>> {
@@ -166,7 +170,8 @@ async fn receive<E>(
     .await
 }
 
-/// Renews the leases in `ids`, up to the first that the caller may not renew. `error` is a transport error that followed these requests, and closes the stream after their responses.
+/// Renews the leases in `ids`, up to the first that the caller may not renew. `error` is a transport error
+/// that followed these requests, and closes the stream after their responses.
 async fn renew<E>(
     host: impl Deref<Target: ServiceHost + Sized>,
     call: Call,
@@ -198,7 +203,8 @@ async fn renew<E>(
     }
 }
 
-/// The first lease that the caller may not renew, and why. A renewal keeps the lease's keys, so it needs the permission to write them.
+/// The first lease that the caller may not renew, and why. A renewal keeps the lease's keys, so it needs the
+/// permission to write them.
 fn first_refused(host: &impl ServiceHost, call: &Call, ids: &[i64]) -> Option<(usize, auth::Error)> {
     let caller = match access::caller(host, call)
         .and_then(|caller| access::require_user(host, &caller).map(|()| caller))

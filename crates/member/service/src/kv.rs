@@ -1,4 +1,5 @@
-//! Put, DeleteRange, Txn and Compact. Each write is validated, admitted to the budget and the quota, and executed through the log.
+//! Put, DeleteRange, Txn and Compact. Each write is validated, admitted to the budget and the quota, and
+//! executed through the log.
 
 use admission::{PACED_KEYS, Permit, SMALL};
 use api::etcdserverpb::request_op::Request;
@@ -69,7 +70,8 @@ pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) 
     quota::check(host, apply::quota::put_cost(&request)).await?;
     let kept = cost::kept_by_put(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
-    // The wait for the flush follows the wait for the turn, so that only few calls poll for the flush at once.
+    // The wait for the flush follows the wait for the turn, so that only few calls poll for the flush at
+    // once.
     if call.memory.is_some() || kept > 0 && permits.has_turn() {
         Box::pin(flow::wait_for_flush(host, call)).await;
     }
@@ -136,7 +138,8 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     let is_observed = call.direct_observer().is_some();
     let memory = call.memory.clone();
     let check = move || {
-        // The closure owns the reservation, so the memory stays reserved until the other thread has finished, even if the call is canceled.
+        // The closure owns the reservation, so the memory stays reserved until the other thread has finished,
+        // even if the call is canceled.
         let checked = request.decode().map(|request| CheckedTxn::of(&store, request, max_ops, is_observed));
         (checked, memory)
     };
@@ -150,7 +153,8 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     run_txn(host, &call, checked?).await
 }
 
-/// A transaction with the results of its validation and estimation. This work precedes admission and grows with the number of operations, so it may run on another thread.
+/// A transaction with the results of its validation and estimation. This work precedes admission and grows
+/// with the number of operations, so it may run on another thread.
 struct CheckedTxn {
     request: TxnRequest,
     /// None if the call is not observed.
@@ -162,7 +166,8 @@ struct CheckedTxn {
 struct Estimate {
     /// The number of comparisons and operations.
     count: usize,
-    /// For a transaction that may write: its cost, and the bytes of the stored values that its puts copy for `ignore_value`.
+    /// For a transaction that may write: its cost, and the bytes of the stored values that its puts copy for
+    /// `ignore_value`.
     write: Option<(Cost, usize)>,
 }
 
@@ -210,7 +215,8 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     reply
 }
 
-/// Refuses a transaction that cannot fit the memory limit, and returns the cost to reserve. A transaction is never refused on the estimate alone: if the estimate is too large, its keys are counted exactly.
+/// Refuses a transaction that cannot fit the memory limit, and returns the cost to reserve. A transaction is
+/// never refused on the estimate alone: if the estimate is too large, its keys are counted exactly.
 async fn check_memory(
     host: &impl ServiceHost,
     call: &Call,
@@ -225,7 +231,8 @@ async fn check_memory(
     let flow = Box::new(Flow::of(host, call, cost::first_key(request)));
     let counted = Box::new((host.shared().store.clone(), request.clone(), call.memory.clone()));
     let count = move || {
-        // The closure owns the request's reservation, so the memory stays reserved until the other thread has finished, even if the call is canceled.
+        // The closure owns the request's reservation, so the memory stays reserved until the other thread has
+        // finished, even if the call is canceled.
         let (store, request, _memory) = *counted;
         cost::counted_memory(&store, &request)
     };
@@ -262,7 +269,8 @@ async fn write_txn(
     let (header, body) = quota::execute_txn(host, call, request).await?;
     let permit = permits.applied();
     let body = match body {
-        // The response to many operations is long without any record, and must keep its memory until it is sent.
+        // The response to many operations is long without any record, and must keep its memory until it is
+        // sent.
         Body::Txn(response) if permit.is_some() && response.encoded_len() > SMALL => {
             Body::Long(Box::new(LongBody { outline: Body::Txn(response), lists: Vec::new() }))
         }
@@ -341,7 +349,9 @@ async fn read_txn_locally(
     Ok(KvReply { header: header(host, revision), body, permit })
 }
 
-/// `KV/Compact`. While history is kept it raises the caller's floor. For etcd's clients, `physical` only means to wait for the removal. So kept history is erased only if the call also has the metadata that `cairn compact --physical` sends.
+/// `KV/Compact`. While history is kept it raises the caller's floor. For etcd's clients, `physical` only
+/// means to wait for the removal. So kept history is erased only if the call also has the metadata that
+/// `cairn compact --physical` sends.
 pub async fn compact(
     host: &impl ServiceHost,
     call: &Call,
@@ -358,7 +368,8 @@ pub async fn compact(
         if let Some(raise) = cluster.tenancy.raise_floor(&caller.user, request.revision) {
             return Ok(CompactionResponse { header: Some(execute(host, call, raise).await?.0) });
         }
-        // Compactions are no longer deferred, but a floor from that time may still be above the real compaction.
+        // Compactions are no longer deferred, but a floor from that time may still be above the real
+        // compaction.
         if floors::of_user(host, &caller.user).is_some_and(|floor| request.revision <= floor) {
             return Err(Rejection::Compacted.into());
         }

@@ -36,7 +36,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How many leases or keys are handled each time the lessor is locked. The apply thread needs that lock too.
 pub(crate) const ITEMS_PER_LOCK: usize = 1_000;
 
-/// The memory of a listed key, in addition to two copies of its bytes. [`LEASE_BYTES`] is the memory of a listed lease.
+/// The memory of a listed key, in addition to two copies of its bytes. [`LEASE_BYTES`] is the memory of a
+/// listed lease.
 const KEY_BYTES: usize = 96;
 const LEASE_BYTES: usize = 48;
 
@@ -142,7 +143,8 @@ pub async fn revoke(
     }
 }
 
-/// `Lease/LeaseTimeToLive`. The remaining time needs no permission, but listing the keys needs the permission to read them.
+/// `Lease/LeaseTimeToLive`. The remaining time needs no permission, but listing the keys needs the permission
+/// to read them.
 pub async fn time_to_live(
     host: &impl ServiceHost,
     call: &Call,
@@ -155,7 +157,8 @@ pub async fn time_to_live(
     let (keys, bytes) =
         if request.keys { extent(&host.shared().lessor, LeaseId(request.id)) } else { (0, 0) };
     let long = reserve_list(host, call, keys, bytes).await?;
-    // The leader lists the keys even if the call is canceled, so the reservation must be held until it has finished.
+    // The leader lists the keys even if the call is canceled, so the reservation must be held until it has
+    // finished.
     call.record(|details| details.must_finish = long.is_some());
     let response = match leaders_time_to_live(host, request).await {
         Err(LeaseError::NotFound) => {
@@ -171,15 +174,16 @@ pub async fn time_to_live(
     Ok(Listed { response: LeaseTimeToLiveResponse { header: Some(header(host, 0)), ..response }, long })
 }
 
-/// The number of keys of a lease, and an estimate of the memory for listing them. The estimate assumes that all keys are as long as the longest of the first 16.
+/// The number of keys of a lease, and an estimate of the memory for listing them. The estimate assumes that
+/// all keys are as long as the longest of the first 16.
 fn extent(lessor: &Mutex<Lessor>, id: LeaseId) -> (usize, usize) {
     let lessor = lessor.lock();
     let longest = lessor.keys_after(id, None, 16).iter().map(|key| key.len()).max().unwrap_or(0);
     (lessor.key_count(id), lessor.key_count(id) * (KEY_BYTES + 2 * longest))
 }
 
-/// The remaining time of a lease, which only the leader's clock knows. Retries through elections until the request timeout. Checks
-/// no permissions, and returns no header.
+/// The remaining time of a lease, which only the leader's clock knows. Retries through elections until the
+/// request timeout. Checks no permissions, and returns no header.
 pub async fn leaders_time_to_live(
     host: &impl ServiceHost,
     request: LeaseTimeToLiveRequest,
@@ -220,9 +224,11 @@ pub async fn leaders_time_to_live(
     }
 }
 
-/// Sends a request to the leader by calling `attempt` with the time that is left, and returns the first response. Returns `None` if all attempts have failed, or at the time `until`.
+/// Sends a request to the leader by calling `attempt` with the time that is left, and returns the first
+/// response. Returns `None` if all attempts have failed, or at the time `until`.
 ///
-/// Another attempt begins as soon as there is another leader, and after each election timeout. Earlier attempts keep running, since they may only be slow.
+/// Another attempt begins as soon as there is another leader, and after each election timeout. Earlier
+/// attempts keep running, since they may only be slow.
 pub(crate) async fn request_from_leader<T, F: Future<Output = Option<T>>>(
     host: &impl ServiceHost,
     until: Duration,
@@ -286,7 +292,8 @@ pub async fn time_to_live_as_leader(
     })
 }
 
-/// A consistent list of the keys of a lease. It is read in steps, so that the lessor is never locked for long.
+/// A consistent list of the keys of a lease. It is read in steps, so that the lessor is never locked for
+/// long.
 fn keys_of(lessor: &Mutex<Lessor>, id: LeaseId) -> Vec<Bytes> {
     let mut list = lessor.lock().begin_key_list(id);
     loop {
@@ -328,7 +335,8 @@ pub async fn list(
     Ok(Listed { response: LeaseLeasesResponse { header: Some(header(host, 0)), leases }, long })
 }
 
-/// All leases by their remaining time, or by ID on a follower. Leases that are granted or revoked meanwhile may be missing.
+/// All leases by their remaining time, or by ID on a follower. Leases that are granted or revoked meanwhile
+/// may be missing.
 fn all(lessor: &Mutex<Lessor>) -> Vec<LeaseId> {
     let mut all = Vec::new();
     loop {

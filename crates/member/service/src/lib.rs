@@ -7,8 +7,9 @@
 //! let reply = kv::put(host, &call, request).await?;
 //! ```
 //!
-//! gRPC, the JSON gateway, locks, elections and the simulator all call these functions. The host is a type parameter. It provides
-//! [`Consensus`], a clock and the replicated state, so this crate has no sockets, threads or timers.
+//! gRPC, the JSON gateway, locks, elections and the simulator all call these functions. The host is a type
+//! parameter. It provides [`Consensus`], a clock and the replicated state, so this crate has no sockets,
+//! threads or timers.
 //!
 //! | module | contents |
 //! |---|---|
@@ -29,16 +30,24 @@
 //!
 //! # Terms
 //!
-//! - A *read round* is Raft's ReadIndex: it completes when this member has applied all that was committed before it began.
+//! - A *read round* is Raft's ReadIndex: it completes when this member has applied all that was committed
+//!   before it began.
 //! - A *shard* is one of the single-threaded runtimes that serve connections.
-//! - The *budget* (crate `admission`) limits the memory of all calls in flight. It also schedules expensive work fairly between clients, in *turns*. Work is measured in *keys*: the time to visit one key of the index.
-//! - A *replica* copies a cluster without being a member. For its promotion, the cluster is *fenced* (it refuses writes), and then *hands over* to it.
-//! - A *tenant* is a key prefix with its own quota. While `--keep-history` retains compacted versions, a client's `Compact` only raises its *floor*, the oldest revision that it may read. The *real compaction* follows later.
-//! - `planted::is` enables a deliberate bug, in test builds only. A comment "Planted: name" marks each such place.
+//! - The *budget* (crate `admission`) limits the memory of all calls in flight. It also schedules expensive
+//!   work fairly between clients, in *turns*. Work is measured in *keys*: the time to visit one key of the
+//!   index.
+//! - A *replica* copies a cluster without being a member. For its promotion, the cluster is *fenced* (it
+//!   refuses writes), and then *hands over* to it.
+//! - A *tenant* is a key prefix with its own quota. While `--keep-history` retains compacted versions, a
+//!   client's `Compact` only raises its *floor*, the oldest revision that it may read. The *real compaction*
+//!   follows later.
+//! - `planted::is` enables a deliberate bug, in test builds only. A comment "Planted: name" marks each such
+//!   place.
 //!
 //! # Which RPCs involve the leader
 //!
-//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale data, or queries this member itself.
+//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale
+//! data, or queries this member itself.
 //!
 //! | RPC | served |
 //! |---|---|

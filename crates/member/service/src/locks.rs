@@ -1,7 +1,7 @@
 //! Locks and elections. The owner of the oldest key below a name holds the lock of that name.
 //!
-//! A lock expires with its lease, even if its holder does not notice. The resource that it protects should therefore check the
-//! revision of the key, which grows with each holder.
+//! A lock expires with its lease, even if its holder does not notice. The resource that it protects should
+//! therefore check the revision of the key, which grows with each holder.
 
 pub mod election;
 mod places;
@@ -56,7 +56,9 @@ pub async fn unlock(
     Ok(UnlockResponse { header: Session::open(host, call)?.delete(request.key).await?.header })
 }
 
-/// During a shutdown, waits until the keys of this member's waiting locks and campaigns are deleted. Those calls fail when their watch streams close, and their keys would otherwise acquire the lock without their clients knowing. Gives up after two election timeouts, as happens without a quorum.
+/// During a shutdown, waits until the keys of this member's waiting locks and campaigns are deleted. Those
+/// calls fail when their watch streams close, and their keys would otherwise acquire the lock without their
+/// clients knowing. Gives up after two election timeouts, as happens without a quorum.
 pub async fn wait_for_releases(host: &impl ServiceHost) {
     let service = host.service();
     if clock::timeout(host, 2 * service.settings.election_timeout, service.places.released()).await.is_none()

@@ -1,6 +1,10 @@
-//! Checks for a mixed cluster of etcd and Cairn members. They keep requests out of the log that etcd would apply differently from Cairn, or that would crash etcd.
+//! Checks for a mixed cluster of etcd and Cairn members. They keep requests out of the log that etcd would
+//! apply differently from Cairn, or that would crash etcd.
 //!
-//! A request that Cairn rejects usually enters the log, and is rejected when it is applied. Some releases of etcd apply such a request anyway. So while a member runs etcd, these requests get their error before they are proposed. A cluster without etcd runs none of these checks. Another client's request can still come between a check and its entry.
+//! A request that Cairn rejects usually enters the log, and is rejected when it is applied. Some releases of
+//! etcd apply such a request anyway. So while a member runs etcd, these requests get their error before they
+//! are proposed. A cluster without etcd runs none of these checks. Another client's request can still come
+//! between a check and its entry.
 //!
 //! `docs/reference/clusters.md` lists the bugs that patch releases have fixed. These remain:
 //!
@@ -34,7 +38,8 @@ pub(crate) fn concerns_txn(host: &impl ServiceHost, request: &TxnRequest) -> boo
     (host.shared().auth.is_enabled() || !is_plain(request)) && host.oldest_etcd().is_some()
 }
 
-/// Whether only a missing permission can make etcd and Cairn disagree on this transaction. That holds if it has no nesting, no read at a given revision, and no put that keeps a value or a lease.
+/// Whether only a missing permission can make etcd and Cairn disagree on this transaction. That holds if it
+/// has no nesting, no read at a given revision, and no put that keeps a value or a lease.
 fn is_plain(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.revision == 0,
@@ -46,7 +51,10 @@ fn is_plain(request: &TxnRequest) -> bool {
 
 /// Rejects a transaction that would be rejected if it were applied now.
 ///
-/// etcd 3.5 and 3.6 skip the reads of a transaction that another member received, and so miss their errors. Older releases do not check the permissions and the size of nested transactions. All releases panic at a put with `ignore_value` whose key the transaction has deleted. An entry between this check and the transaction can still change its outcome.
+/// etcd 3.5 and 3.6 skip the reads of a transaction that another member received, and so miss their errors.
+/// Older releases do not check the permissions and the size of nested transactions. All releases panic at a
+/// put with `ignore_value` whose key the transaction has deleted. An entry between this check and the
+/// transaction can still change its outcome.
 pub(crate) async fn check_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -68,7 +76,8 @@ pub(crate) async fn check_txn(
     let needs = permission::txn(request);
     access::allow_before_limit(host, call, &needs).await?;
     let caller = access::caller(host, call)?;
-    // For a range whose end is less than its start, etcd's permission lookup can fail if the user has several permissions. Such a transaction is denied here, so that no member applies it.
+    // For a range whose end is less than its start, etcd's permission lookup can fail if the user has several
+    // permissions. Such a transaction is denied here, so that no member applies it.
     let is_reversed =
         |need: &Need<'_>| matches!(*need, Need::Keys(_, key, end) if !matches!(end, [] | [0]) && end < key);
     if needs.iter().any(is_reversed)
@@ -89,7 +98,8 @@ pub(crate) async fn check_txn(
         .await??)
 }
 
-/// Whether a member would apply entries without checking their permissions, as etcd before 3.5.36 does during an alarm.
+/// Whether a member would apply entries without checking their permissions, as etcd before 3.5.36 does during
+/// an alarm.
 pub(crate) fn skips_permissions(host: &impl ServiceHost) -> bool {
     let has_alarm = |alarms: &Alarms| alarms.no_space() || alarms.corrupt();
     host.shared().auth.is_enabled()
@@ -125,7 +135,8 @@ pub(crate) fn check_alarm(host: &impl ServiceHost, request: &AlarmRequest) -> Re
     }
 }
 
-/// While a member runs etcd, refuses a user or role name that is not valid UTF-8. Cairn holds such a name in [escaped](raw_text) form, which etcd would treat as a different name.
+/// While a member runs etcd, refuses a user or role name that is not valid UTF-8. Cairn holds such a name in
+/// [escaped](raw_text) form, which etcd would treat as a different name.
 pub(crate) fn check_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
     if raw_text::is_escaped(name) && host.oldest_etcd().is_some() {
         return Err(Error::RefusedInMixedCluster(

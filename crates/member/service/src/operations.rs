@@ -17,7 +17,8 @@ pub struct KeyOperation {
     pub range_end: Bytes,
     /// How many keys a deletion has found.
     pub deleted: i64,
-    /// The revision at which the operation took effect, or 0 if that is the revision of the call's response. It is set for locks, whose calls write several times.
+    /// The revision at which the operation took effect, or 0 if that is the revision of the call's response.
+    /// It is set for locks, whose calls write several times.
     pub revision: i64,
     /// In a transaction: the bytes of the keys and values that it sent and returned.
     pub bytes: usize,
@@ -84,7 +85,8 @@ pub(crate) fn named_by(txn: &TxnRequest) -> Vec<KeyOperation> {
     all
 }
 
-/// The operations of both branches of a transaction, without values, copied before it is proposed. The response later shows which were executed.
+/// The operations of both branches of a transaction, without values, copied before it is proposed. The
+/// response later shows which were executed.
 pub(crate) struct TxnOperations {
     success: Vec<TxnOperation>,
     failure: Vec<TxnOperation>,
@@ -110,7 +112,8 @@ impl TxnOperations {
         let mut operations = Vec::new();
         self.executed(response, &mut operations);
         if let Some(Body::Long(long)) = body {
-            // A long response has one slot of records per operation, in the order of execution, so a slot number is a position in `operations`.
+            // A long response has one slot of records per operation, in the order of execution, so a slot
+            // number is a position in `operations`.
             for (slot, records) in &long.lists {
                 operations.get_mut(*slot).into_iter().for_each(|one| one.bytes += records.bytes());
             }

@@ -1,8 +1,10 @@
-//! The space quota, as it is checked before a proposal. `apply::quota` has the costs, and checks them again at every member.
+//! The space quota, as it is checked before a proposal. `apply::quota` has the costs, and checks them again
+//! at every member.
 //!
-//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. But kube-apiserver compacts only after it has
-//! written a counter, so a full database would stay full. The alarm is therefore cleared in the log right before such a write, and
-//! raised right after it. All members execute the same three entries, etcd's members too.
+//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. But kube-apiserver
+//! compacts only after it has written a counter, so a full database would stay full. The alarm is therefore
+//! cleared in the log right before such a write, and raised right after it. All members execute the same
+//! three entries, etcd's members too.
 
 use std::time::Duration;
 
@@ -62,8 +64,8 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
     Err(Etcd::NoSpace.into())
 }
 
-/// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits meanwhile, which
-/// happens only if writes have outrun `controllers/compaction/kept_history.rs`.
+/// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits
+/// meanwhile, which happens only if writes have outrun `controllers/compaction/kept_history.rs`.
 async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
     let store = &host.shared().store;
     while floors::has_floors(host) {
@@ -91,7 +93,8 @@ pub(crate) async fn cut_history(host: &impl ServiceHost) -> Result<bool, Error> 
     }
 }
 
-/// Executes a transaction that writes. It must fit the quota, unless it only updates kube-apiserver's compaction counter.
+/// Executes a transaction that writes. It must fit the quota, unless it only updates kube-apiserver's
+/// compaction counter.
 pub(crate) async fn execute_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -121,7 +124,8 @@ async fn execute_despite_alarm(
         clear.push(propose_anonymously(host, alarm(id, AlarmAction::Deactivate)));
         raise.push(propose_anonymously(host, alarm(id, AlarmAction::Activate)));
     }
-    // Each proposal is submitted when it is first polled, so the entries enter the log in this order: clear, write, raise. Nothing of this thread comes between them.
+    // Each proposal is submitted when it is first polled, so the entries enter the log in this order: clear,
+    // write, raise. Nothing of this thread comes between them.
     let ((_, outcome), _) = join(join(join_all(clear), execute(host, call, request)), join_all(raise)).await;
     outcome
 }

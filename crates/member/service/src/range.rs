@@ -1,6 +1,7 @@
 //! Range and RangeStream: a read round, the permission check, and the selection of records in the index.
 //!
-//! The records are not read here. A transport reads them while it sends them, so that a long list needs little memory.
+//! The records are not read here. A transport reads them while it sends them, so that a long list needs
+//! little memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +107,8 @@ async fn run_steps(
     Ok(selection)
 }
 
-/// Starts `KV/RangeStream`. The transport then calls [`select`] for each chunk, and checks the returned caller again.
+/// Starts `KV/RangeStream`. The transport then calls [`select`] for each chunk, and checks the returned
+/// caller again.
 pub async fn begin_stream(
     host: &impl ServiceHost,
     call: &Call,
@@ -125,7 +127,8 @@ pub async fn begin_stream(
     Ok(caller)
 }
 
-/// Selects the records of a range in the index. A short selection runs on this thread, and a long one waits for its turn on another thread. `now` has the time of the start, and is set to the time of the end.
+/// Selects the records of a range in the index. A short selection runs on this thread, and a long one waits
+/// for its turn on another thread. `now` has the time of the start, and is set to the time of the end.
 pub async fn select(
     host: &impl ServiceHost,
     request: &RangeRequest,

@@ -1,12 +1,15 @@
-//! Renews leases in batches: a client with thousands of leases renews them all at once, especially after a pause.
+//! Renews leases in batches: a client with thousands of leases renews them all at once, especially after a
+//! pause.
 //!
-//! The renewals of a batch share one read round at the leader, one log entry if checkpoints must be cleared, and one request if
-//! another member leads.
+//! The renewals of a batch share one read round at the leader, one log entry if checkpoints must be cleared,
+//! and one request if another member leads.
 //!
-//! A lease's *checkpoint* is its remaining TTL as recorded in the log, from which a new leader continues. A renewal must clear the checkpoint first.
+//! A lease's *checkpoint* is its remaining TTL as recorded in the log, from which a new leader continues. A
+//! renewal must clear the checkpoint first.
 //!
-//! A renewal is acknowledged only after a majority has confirmed the leader's term, in a read round that began after the request.
-//! The leader's revocations and checkpoints are bound to its term, so those of a deposed leader have no effect.
+//! A renewal is acknowledged only after a majority has confirmed the leader's term, in a read round that
+//! began after the request. The leader's revocations and checkpoints are bound to its term, so those of a
+//! deposed leader have no effect.
 
 mod forwarding;
 
@@ -30,7 +33,8 @@ pub const MAX_FORWARDED: usize = 5_000;
 /// The interval at which the renewal of an expired lease checks whether it has been revoked.
 pub(crate) const EXPIRED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The most checkpoints that one entry clears. Such an entry has about 200 kB, and occupies the apply thread for a few milliseconds.
+/// The most checkpoints that one entry clears. Such an entry has about 200 kB, and occupies the apply thread
+/// for a few milliseconds.
 const CLEARINGS_PER_ENTRY: usize = 10_000;
 
 /// The maximum encoded size of one cleared checkpoint. It keeps an entry within `--max-request-bytes`.
@@ -43,7 +47,8 @@ pub enum Renewed {
     For(i64),
     /// There is no such lease.
     NotFound,
-    /// The lease has expired, but it exists until its revocation is applied. Retry before responding to the client.
+    /// The lease has expired, but it exists until its revocation is applied. Retry before responding to the
+    /// client.
     Expired,
 }
 
@@ -69,7 +74,8 @@ impl Renewed {
 
 /// Renews leases, here or at the leader. The results are in the order of `ids`. Checks no permissions.
 pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
-    // After a handover, the members renew no leases. A replica still does, by forwarding to the promoted cluster.
+    // After a handover, the members renew no leases. A replica still does, by forwarding to the promoted
+    // cluster.
     if crate::consensus::has_handed_over(host) && host.as_replica().is_none() {
         return Err(LeaseError::NotPrimary);
     }
@@ -97,7 +103,8 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
 ///
-/// `confirms` is a term that the forwarding member confirms with a read round of its own. If that is the current term, a lease that exists here is renewed without another round.
+/// `confirms` is a term that the forwarding member confirms with a read round of its own. If that is the
+/// current term, a lease that exists here is renewed without another round.
 pub async fn renew_as_leader(
     host: &impl ServiceHost,
     ids: &[i64],
@@ -113,9 +120,9 @@ pub async fn renew_as_leader(
     let mut results = vec![Renewed::NotFound; ids.len()];
     let mut waiting: Vec<usize> = (0..ids.len()).collect();
     while !waiting.is_empty() {
-        // A leader that does not know that it is deposed would promise time that its successor does not give. So each renewal needs
-        // a read round that starts after it, which also ensures that the lease's grant is applied. The renewal is bound to the term
-        // from before the round.
+        // A leader that does not know that it is deposed would promise time that its successor does not give.
+        // So each renewal needs a read round that starts after it, which also ensures that the lease's grant
+        // is applied. The renewal is bound to the term from before the round.
         let primary_term = lessor.lock().primary_term();
         let is_confirmed = confirms.take() == Some(host.status().term());
         // Planted: renew-without-round.
@@ -127,7 +134,8 @@ pub async fn renew_as_leader(
             return Err(LeaseError::NotPrimary);
         }
         let Some(primary_term) = primary_term else {
-            // This member was not the primary before the round. If it was just elected, it is now: the round waits for the first entry of the term, which also makes the lessor the primary.
+            // This member was not the primary before the round. If it was just elected, it is now: the round
+            // waits for the first entry of the term, which also makes the lessor the primary.
             match lessor.lock().is_primary() {
                 true => continue,
                 false => return Err(LeaseError::NotPrimary),
@@ -152,7 +160,8 @@ pub async fn renew_as_leader(
                     }
                     Err(lease::Error::Expired) => Renewed::Expired,
                     Err(lease::Error::NotPrimary) => return Err(LeaseError::NotPrimary),
-                    // No round has run here, so the forwarding follower may have applied the lease's grant before this leader. The lease is retried after a round.
+                    // No round has run here, so the forwarding follower may have applied the lease's grant
+                    // before this leader. The lease is retried after a round.
                     Err(_) if is_confirmed => {
                         unknown.push(at);
                         continue;
@@ -169,7 +178,8 @@ pub async fn renew_as_leader(
     Ok(results)
 }
 
-/// Renews one lease as etcd's leader does for a peer: returns its time to live, and waits for the revocation of an expired lease.
+/// Renews one lease as etcd's leader does for a peer: returns its time to live, and waits for the revocation
+/// of an expired lease.
 pub async fn renew_one_as_leader(
     host: &impl ServiceHost,
     id: i64,
@@ -191,13 +201,14 @@ pub(crate) struct Clearings {
     proposing: tokio::sync::Mutex<()>,
 }
 
-/// Clears the checkpoints of leases on all members. After a leader change every lease needs this once, so leases that arrive while an
-/// entry is in flight share the next one.
+/// Clears the checkpoints of leases on all members. After a leader change every lease needs this once, so
+/// leases that arrive while an entry is in flight share the next one.
 async fn clear_checkpoints(host: &impl ServiceHost, ids: Vec<i64>) -> Result<(), Error> {
     let service = host.service();
     service.clearings.waiting.lock().extend(ids);
     let _proposing = service.clearings.proposing.lock().await;
-    // The list is empty if the previous entry has included these leases. If that entry failed, the renewal finds the checkpoint again and retries.
+    // The list is empty if the previous entry has included these leases. If that entry failed, the renewal
+    // finds the checkpoint again and retries.
     let ids = std::mem::take(&mut *service.clearings.waiting.lock());
     let per_entry = (service.settings.max_request_bytes / CLEARING_BYTES).clamp(1, CLEARINGS_PER_ENTRY);
     for part in ids.chunks(per_entry) {

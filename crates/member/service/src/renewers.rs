@@ -1,4 +1,5 @@
-//! Remembers which client last renewed each lease through this member. This identifies the holder of a lock when the record of who wrote the lock's key was lost in a restart.
+//! Remembers which client last renewed each lease through this member. This identifies the holder of a lock
+//! when the record of who wrote the lock's key was lost in a restart.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,7 +9,8 @@ use parking_lot::Mutex;
 
 use crate::CallObserver;
 
-/// How many leases are remembered. When the map is full it is cleared, and the leases in use return with their next renewal.
+/// How many leases are remembered. When the map is full it is cleared, and the leases in use return with
+/// their next renewal.
 const MAX_LEASES: usize = 30_000;
 
 /// The most characters of a user name that are remembered.

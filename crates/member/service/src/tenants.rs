@@ -1,9 +1,11 @@
-//! Enforces the limits of tenants before a write is proposed. These limits raise no alarm. The quota limits a tenant's size, and `throttle` limits how fast it adds versions.
+//! Enforces the limits of tenants before a write is proposed. These limits raise no alarm. The quota limits a
+//! tenant's size, and `throttle` limits how fast it adds versions.
 //!
-//! A tenant's size is that of its existing keys in the index, plus the writes of this process that are in flight. Several members
-//! can therefore exceed a quota together, by what they have in flight.
+//! A tenant's size is that of its existing keys in the index, plus the writes of this process that are in
+//! flight. Several members can therefore exceed a quota together, by what they have in flight.
 //!
-//! The *ceiling* is a tenth above the quota. The room above the quota lets Kubernetes make the small updates that it needs in order to delete objects.
+//! The *ceiling* is a tenth above the quota. The room above the quota lets Kubernetes make the small updates
+//! that it needs in order to delete objects.
 //!
 //! | size after the write | accepted |
 //! |---|---|
@@ -12,7 +14,8 @@
 //! | up to twice the ceiling | those that add at most `DELETION_MARK`, and no key |
 //! | any | those that make nothing larger |
 //!
-//! Measuring a tenant's size costs a tenth of a put. So a tenant is measured again only when the writes since its last measurement, to any keys, could have filled its quota.
+//! Measuring a tenant's size costs a tenth of a put. So a tenant is measured again only when the writes since
+//! its last measurement, to any keys, could have filled its quota.
 
 mod throttle;
 
@@ -44,10 +47,13 @@ const RETRY: Duration = Duration::from_millis(50);
 /// The bytes that a write may add to a full tenant, such as the status of a namespace that is being deleted.
 const SMALL_GROWTH: u64 = 1_024;
 
-/// The bytes that a write may add to a tenant above its ceiling. Kubernetes needs about a hundred bytes to mark an object as deleted. This room is separate, so that the updates of its controllers cannot use it up.
+/// The bytes that a write may add to a tenant above its ceiling. Kubernetes needs about a hundred bytes to
+/// mark an object as deleted. This room is separate, so that the updates of its controllers cannot use it up.
 const DELETION_MARK: u64 = 256;
 
-/// A new key with a lease counts as small growth if its key and value have at most this many bytes. Such a key is a lock, or the address that kube-apiserver publishes at its start, without which no controller could reach it to delete objects. Kubernetes events also have leases, but are longer.
+/// A new key with a lease counts as small growth if its key and value have at most this many bytes. Such a
+/// key is a lock, or the address that kube-apiserver publishes at its start, without which no controller
+/// could reach it to delete objects. Kubernetes events also have leases, but are longer.
 const SMALL_LEASED_KEY: usize = 256;
 
 /// What this process counts for each tenant.
@@ -67,7 +73,8 @@ struct Meter {
     safe_until: AtomicU64,
     /// An upper bound for the bytes that the writes in flight add to the tenant's size.
     in_flight: AtomicU64,
-    /// The bytes of the new versions that the writes in flight create, including those that only replace a value.
+    /// The bytes of the new versions that the writes in flight create, including those that only replace a
+    /// value.
     writing: AtomicU64,
     throttle: Throttle,
     delays: AtomicU64,
@@ -144,7 +151,8 @@ impl Write<'_> {
     }
 }
 
-/// Waits until the limits of the affected tenants allow a write, and counts it against them. Keep the result until the write is applied.
+/// Waits until the limits of the affected tenants allow a write, and counts it against them. Keep the result
+/// until the write is applied.
 pub(crate) async fn admit(
     host: &impl ServiceHost,
     call: &Call,
@@ -156,7 +164,8 @@ pub(crate) async fn admit(
     Box::pin(admit_later(host, call, write)).await
 }
 
-/// Whether removing kept history would free space. In that case the history is removed, and no tenant is refused for lack of space.
+/// Whether removing kept history would free space. In that case the history is removed, and no tenant is
+/// refused for lack of space.
 fn has_kept_history(shared: &Shared) -> bool {
     shared.cluster.read(|cluster| cluster.tenancy.highest_floor()) > shared.store.compact_revision()
 }
@@ -201,7 +210,8 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
     }
 }
 
-/// Makes one attempt to admit a write. The error has the limit that was hit, and the meter of the tenant that hit it.
+/// Makes one attempt to admit a write. The error has the limit that was hit, and the meter of the tenant that
+/// hit it.
 fn reserve(
     host: &impl ServiceHost,
     call: &Call,
@@ -228,7 +238,8 @@ fn reserve(
     for (at, most) in costs {
         let tenant = &metered.tenants[at];
         let meter = &metered.meters[at];
-        // `in_flight` is read before the growth and the size, so that a write that is applied meanwhile is counted twice rather than not at all.
+        // `in_flight` is read before the growth and the size, so that a write that is applied meanwhile is
+        // counted twice rather than not at all.
         let in_flight = meter.in_flight.load(Acquire);
         let growth = shared.growth.load(Acquire);
         let mut cost = most;
@@ -254,7 +265,8 @@ fn reserve(
     Ok(reservation)
 }
 
-/// The bytes that a write adds to a tenant of this `size`, or `None` if the table in the module's header refuses the write.
+/// The bytes that a write adds to a tenant of this `size`, or `None` if the table in the module's header
+/// refuses the write.
 fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) -> Option<u64> {
     let mut growth = 0;
     let mut limit = tenant.ceiling.saturating_mul(2);
@@ -264,7 +276,8 @@ fn admitted_growth(store: &Store, tenant: &Tenant, size: u64, write: Write<'_>) 
             return;
         }
         let old = store.latest(&put.key);
-        // The estimate reuses the revisions and the version of an existing key, so that a value of the same length counts as no growth.
+        // The estimate reuses the revisions and the version of an existing key, so that a value of the same
+        // length counts as no growth.
         let (create_revision, mod_revision, version, lease) = old
             .map_or((revision, revision, 1, put.lease), |(old, _)| {
                 (old.create_revision, old.mod_revision.main, old.version, old.lease)

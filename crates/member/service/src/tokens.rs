@@ -60,7 +60,8 @@ impl AuthToken {
         }
     }
 
-    /// Whether a token may have been issued after the state that this member has, which is the log up to index `applied`. The member must then catch up before it checks the token.
+    /// Whether a token may have been issued after the state that this member has, which is the log up to
+    /// index `applied`. The member must then catch up before it checks the token.
     pub(crate) fn is_ahead(&self, auth: &Auth, token: &str, applied: u64, now: Duration) -> bool {
         match self {
             // A simple token contains the index of the entry that created it, or the index before that.
@@ -110,7 +111,8 @@ fn random_letters(fill: impl Fn(&mut [u8]) -> bool) -> Option<String> {
     while letters.len() < TOKEN_LETTERS_COUNT {
         let mut bytes = [0; 2 * TOKEN_LETTERS_COUNT];
         fill(&mut bytes).then_some(())?;
-        // Six random bits select a letter. Values beyond the alphabet are skipped, so that all letters are equally likely.
+        // Six random bits select a letter. Values beyond the alphabet are skipped, so that all letters are
+        // equally likely.
         let drawn = bytes.iter().filter_map(|byte| TOKEN_LETTERS.get(usize::from(byte & 63)));
         letters.extend(drawn.map(|letter| char::from(*letter)).take(TOKEN_LETTERS_COUNT - letters.len()));
     }

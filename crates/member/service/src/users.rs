@@ -1,6 +1,8 @@
 //! The Auth service: users, roles, permissions and logins.
 //!
-//! As in etcd, everything goes through the log, reads included, and permissions are checked when the entry is applied. Passwords are hashed and the letters of a simple token are generated before the proposal. No password enters the Raft log or the server log.
+//! As in etcd, everything goes through the log, reads included, and permissions are checked when the entry is
+//! applied. Passwords are hashed and the letters of a simple token are generated before the proposal. No
+//! password enters the Raft log or the server log.
 
 use api::authpb::permission::Type;
 use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader};
@@ -19,7 +21,9 @@ use crate::{Call, Error, ServiceHost, flow, header, mixed_cluster};
 /// The most attempts of a login. It is repeated if users or roles change while the password is checked.
 const LOGIN_ATTEMPTS: usize = 16;
 
-/// Defines the RPCs that only pass their request through the log. Each line has the function's name, the request type with the fields that name a changed user or role, the expected reply, and the response with the fields that it takes from that reply.
+/// Defines the RPCs that only pass their request through the log. Each line has the function's name, the
+/// request type with the fields that name a changed user or role, the expected reply, and the response with
+/// the fields that it takes from that reply.
 macro_rules! logged_rpcs {
     ($($name:ident($request:ident $(, $changed:ident)*): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
         #[doc = concat!("Executes an `", stringify!($request), "`.")]
@@ -97,7 +101,8 @@ pub async fn user_add(
 
 /// `Auth/UserChangePassword`.
 ///
-/// A user's open streams are closed when its hash changes. So setting the same password again keeps the current hash. The entry remains an ordinary one, which all releases of Cairn and etcd apply alike.
+/// A user's open streams are closed when its hash changes. So setting the same password again keeps the
+/// current hash. The entry remains an ordinary one, which all releases of Cairn and etcd apply alike.
 pub async fn user_change_password(
     host: &impl ServiceHost,
     call: &Call,
@@ -105,7 +110,8 @@ pub async fn user_change_password(
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
     mixed_cluster::check_name(host, &request.name)?;
     if !request.password.is_empty() {
-        // Only root gets the comparison with the current hash. Other callers are refused when the entry is applied, and must not learn from the latency whether they have guessed the password.
+        // Only root gets the comparison with the current hash. Other callers are refused when the entry is
+        // applied, and must not learn from the latency whether they have guessed the password.
         let root = Reader::of(host, call, &[Need::Root]).ok();
         let current = root.and_then(|_| host.shared().auth.read(|store| store.password_hash(&request.name)));
         let current = current.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
@@ -126,9 +132,13 @@ pub async fn role_add(
 
 /// `Auth/RoleGrantPermission`.
 ///
-/// A grant, as etcd applies it, updates only the first permission with the same start key, and otherwise adds a new one. So an old permission for the same range could remain. If that one permits more than the new one, an extra entry revokes it right before the grant.
+/// A grant, as etcd applies it, updates only the first permission with the same start key, and otherwise adds
+/// a new one. So an old permission for the same range could remain. If that one permits more than the new
+/// one, an extra entry revokes it right before the grant.
 ///
-/// A revocation is avoided where possible, because watches can be canceled between the two entries. But it is also needed if another member may hold the role's permissions in a different order. That is possible for any role while a member runs etcd, and for a large role in every cluster.
+/// A revocation is avoided where possible, because watches can be canceled between the two entries. But it is
+/// also needed if another member may hold the role's permissions in a different order. That is possible for
+/// any role while a member runs etcd, and for a large role in every cluster.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
@@ -146,7 +156,8 @@ pub async fn role_grant_permission(
         )
     });
     let header = if kept == Some(new.perm_type) || unordered == [new.perm_type] {
-        // The role has this permission already, and applying the grant could add a duplicate. So nothing is proposed.
+        // The role has this permission already, and applying the grant could add a duplicate. So nothing is
+        // proposed.
         Reader::of(host, call, &[Need::Root])?;
         Some(header(host, 0))
     } else if kept.is_some() && new.perm_type() != Type::Readwrite || !unordered.is_empty() {
@@ -174,7 +185,8 @@ pub async fn authenticate(
     log_in(host, call, &name, &password).await
 }
 
-/// Checks a password against this process's copy of the users, and returns the auth revision of that copy. Logs a wrong password.
+/// Checks a password against this process's copy of the users, and returns the auth revision of that copy.
+/// Logs a wrong password.
 pub(crate) async fn check_password(
     host: &impl ServiceHost,
     call: &Call,
@@ -220,7 +232,8 @@ async fn log_in(
         let request =
             InternalAuthenticateRequest { name: name.to_owned(), password: String::new(), simple_token };
         let reply = propose_anonymously(host, request).await??;
-        // If the auth revision has changed, the password may have changed before the token became valid, so the login is repeated.
+        // If the auth revision has changed, the password may have changed before the token became valid, so
+        // the login is repeated.
         if checked == auth.revision() || is_planted {
             let Body::Auth(AuthReply::Authenticated { user, token, revision }) = reply.body else {
                 return Err(auth::Error::AuthFailed.into());

@@ -1,4 +1,5 @@
-//! The handles with which a task waits in a shard for a proposal or a read round, and the link by which work that outlives its caller learns that the caller has canceled.
+//! The handles with which a task waits in a shard for a proposal or a read round, and the link by which work
+//! that outlives its caller learns that the caller has canceled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +37,8 @@ impl CallerLink {
         self.0.is_abandoned.load(Ordering::Relaxed)
     }
 
-    /// Completes when the engine reports that the proposal's leader was lost and its outcome is unknown ([`Waiter::report_lost`]).
+    /// Completes when the engine reports that the proposal's leader was lost and its outcome is unknown
+    /// ([`Waiter::report_lost`]).
     pub(crate) async fn lost(&self) {
         self.0.lost.notified().await;
     }

@@ -16,7 +16,8 @@ pub trait HubStream {
     /// Keeps other threads from changing the hub, until the result is dropped.
     fn lock(&self) -> impl Sized {}
 
-    /// Makes this user the owner of the stream's watchers, which are canceled when the user may no longer read their keys. Returns the keys that it may read.
+    /// Makes this user the owner of the stream's watchers, which are canceled when the user may no longer
+    /// read their keys. Returns the keys that it may read.
     fn set_user(&self, identity: Identity) -> Readable;
 
     /// Calls `f` with the hub, the stream's ID and the current revision.
@@ -26,8 +27,8 @@ pub trait HubStream {
     fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>>;
 }
 
-/// Creates a watcher if the caller may read its keys, and `reserve` finds memory for all watchers of the stream. Otherwise the
-/// stream gets a refusal, whose reason is returned.
+/// Creates a watcher if the caller may read its keys, and `reserve` finds memory for all watchers of the
+/// stream. Otherwise the stream gets a refusal, whose reason is returned.
 pub fn create(
     host: &impl ServiceHost,
     stream: &impl HubStream,
@@ -40,7 +41,8 @@ pub fn create(
     let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
         .map(|key| WatchCreateRequest { key, ..request.clone() });
     let request = renamed.as_ref().unwrap_or(request);
-    // The hub stays locked from the permission check to the creation. A recheck after a change of permissions must not run in between, since it would miss the new watcher.
+    // The hub stays locked from the permission check to the creation. A recheck after a change of permissions
+    // must not run in between, since it would miss the new watcher.
     let _lock = stream.lock();
     // The hub refuses a negative revision, whatever the permissions.
     let refusal = if request.start_revision < 0 { None } else { permit(stream, identity, request).err() };

@@ -1,4 +1,5 @@
-//! The settings for HTTP requests, the check of their `Host`, and the headers that reveal a browser or a proxy.
+//! The settings for HTTP requests, the check of their `Host`, and the headers that reveal a browser or a
+//! proxy.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +63,8 @@ pub(crate) fn is_from_browser(request: &Request<()>) -> bool {
     request.headers().contains_key(ORIGIN) || request.headers().contains_key(FETCH_SITE)
 }
 
-/// Whether a header shows that the certificate of the connection belongs to a proxy. Not every proxy adds one.
+/// Whether a header shows that the certificate of the connection belongs to a proxy. Not every proxy adds
+/// one.
 pub(crate) fn has_proxy_header(request: &Request<()>) -> bool {
     let mut names = request.headers().keys().map(http::HeaderName::as_str);
     names.any(|name| matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-"))

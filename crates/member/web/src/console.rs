@@ -1,6 +1,8 @@
 //! The console: a page for operators, at `/console/`.
 //!
-//! Its files are in the folder `console` beside `src`, and are sent as they are. They contain no data, so they are served without a login. The scripts get all data from the JSON API through [`api`], as the signed-in user.
+//! Its files are in the folder `console` beside `src`, and are sent as they are. They contain no data, so
+//! they are served without a login. The scripts get all data from the JSON API through [`api`], as the
+//! signed-in user.
 
 pub(crate) mod api;
 pub(crate) mod undo;
@@ -68,7 +70,9 @@ const FILES: [(&str, &str, &str); 37] = [
     ("value.js", SCRIPT, include_str!("../console/value.js")),
 ];
 
-/// The security and cache headers of the files. A browser may run and show the files, and let them call this server. Keys and values can never become markup of the page (`require-trusted-types-for`), and no other page can embed this one.
+/// The security and cache headers of the files. A browser may run and show the files, and let them call this
+/// server. Keys and values can never become markup of the page (`require-trusted-types-for`), and no other
+/// page can embed this one.
 const HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,

@@ -128,7 +128,8 @@ async fn health_response(member: &Arc<Member>, query: &str) -> Response<Bytes> {
     error(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
-/// The response of `/livez`, `/readyz` and the checks below them. It is `ok`, and has a line for each check if one has failed or the query has `verbose`.
+/// The response of `/livez`, `/readyz` and the checks below them. It is `ok`, and has a line for each check
+/// if one has failed or the query has `verbose`.
 fn probe_response(path: &str, found: ProbeResult, query: &str) -> Response<Bytes> {
     if !found.is_good {
         tracing::error!(path, reason = found.lines, "Health check error");

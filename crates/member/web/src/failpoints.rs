@@ -17,7 +17,8 @@ use tokio::net::TcpListener;
 /// The longest request body, which is more than any action of a failpoint needs.
 const MAX_BODY: usize = 64 << 10;
 
-/// Serves failpoints until the process exits, and returns the address. It has its own thread, since a failpoint may block all others.
+/// Serves failpoints until the process exits, and returns the address. It has its own thread, since a
+/// failpoint may block all others.
 ///
 /// # Errors
 /// The address is invalid or taken.

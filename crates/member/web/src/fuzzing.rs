@@ -14,11 +14,12 @@ use crate::json::Reading;
 /// The longest JSON value that is read, in bytes.
 const LIMIT: usize = 4096;
 
-/// Reads `input` as the body of a request, and writes the messages as JSON again. The first byte selects the method, the second
-/// the size of the pieces in which the body arrives.
+/// Reads `input` as the body of a request, and writes the messages as JSON again. The first byte selects the
+/// method, the second the size of the pieces in which the body arrives.
 ///
 /// # Panics
-/// The result depends on how the body is split, or the JSON that was written does not parse to the same messages.
+/// The result depends on how the body is split, or the JSON that was written does not parse to the same
+/// messages.
 pub fn json(input: &[u8]) {
     let [method, size, body @ ..] = input else { return };
     let reading = Reading::nth(usize::from(*method), LIMIT);

@@ -1,4 +1,5 @@
-//! Routes the requests of a member's client ports to gRPC, to the JSON gateway or to a page, after checking their host and origin.
+//! Routes the requests of a member's client ports to gRPC, to the JSON gateway or to a page, after checking
+//! their host and origin.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -76,7 +77,8 @@ impl MemberHandler {
         &self.0.services
     }
 
-    /// Responds to a request that is not gRPC, if the client may send it. Moves the body out of `body` if the path needs it.
+    /// Responds to a request that is not gRPC, if the client may send it. Moves the body out of `body` if the
+    /// path needs it.
     async fn respond_to_http(
         &self,
         request: &mut Request<()>,
@@ -137,7 +139,8 @@ impl MemberHandler {
                 None => endpoints::respond(&self.0.member, &self.0.probe_metrics, request).await,
             },
         };
-        // gRPC paths get no CORS headers. After a successful preflight request, any page could send gRPC as the user of the browser's certificate.
+        // gRPC paths get no CORS headers. After a successful preflight request, any page could send gRPC as
+        // the user of the browser's certificate.
         let is_grpc_path = api::Method::from_path(request.uri().path()).is_some();
         if response.status() != StatusCode::SWITCHING_PROTOCOLS && !is_grpc_path {
             self.0.origins.set_headers(request, client, response.headers_mut());
@@ -145,7 +148,9 @@ impl MemberHandler {
         response
     }
 
-    /// Waits until the member accepts clients, but at most for the request timeout. While the body is unread, the member cannot notice that the client has disconnected. Without the timeout, an abandoned write would run whenever the cluster returns.
+    /// Waits until the member accepts clients, but at most for the request timeout. While the body is unread,
+    /// the member cannot notice that the client has disconnected. Without the timeout, an abandoned write
+    /// would run whenever the cluster returns.
     async fn wait_for_cluster(&self) -> Result<(), api::Error> {
         let member = &self.0.member;
         tokio::select! {
@@ -156,7 +161,9 @@ impl MemberHandler {
         }
     }
 
-    /// Refuses an API request from a web page that is not admitted, and logs the page's origin. Preflight requests and other paths are only logged, since they change nothing. They get a response, which the browser hides from the page.
+    /// Refuses an API request from a web page that is not admitted, and logs the page's origin. Preflight
+    /// requests and other paths are only logged, since they change nothing. They get a response, which the
+    /// browser hides from the page.
     fn refuse_page(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let path = request.uri().path();
         let is_api = path.starts_with(json::PREFIX) || path.starts_with(console::api::PREFIX);
@@ -169,7 +176,8 @@ impl MemberHandler {
             .then(|| page::error(StatusCode::FORBIDDEN, refusal.message()))
     }
 
-    /// Waits until the member's data differ from the majority's if `differs` is true, and otherwise until they do not.
+    /// Waits until the member's data differ from the majority's if `differs` is true, and otherwise until
+    /// they do not.
     async fn wait_for_differing(&self, differs: bool) {
         let mut reasons = self.0.member.gate().subscribe();
         // The wait cannot fail, because the gate lives as long as the member.
@@ -195,7 +203,9 @@ impl MemberHandler {
         response
     }
 
-    /// Whether `--json-cert-users` makes the client certificate the user of a request. That excludes browsers, which present their certificate for any page, and proxies, which present theirs for any client. If the request has a token, only the token counts, even an invalid one.
+    /// Whether `--json-cert-users` makes the client certificate the user of a request. That excludes
+    /// browsers, which present their certificate for any page, and proxies, which present theirs for any
+    /// client. If the request has a token, only the token counts, even an invalid one.
     fn is_certificate_login(&self, request: &Request<()>, client: &Client) -> bool {
         client
             .common_name
@@ -207,7 +217,8 @@ impl MemberHandler {
             && !json::has_token(request.headers())
     }
 
-    /// Refuses a JSON request that has no token, but a certificate that names a user. The gateway would ignore that name, because users outside `--json-cert-users` need a token.
+    /// Refuses a JSON request that has no token, but a certificate that names a user. The gateway would
+    /// ignore that name, because users outside `--json-cert-users` need a token.
     fn refuse_common_name(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
         let path = request.uri().path();
@@ -257,7 +268,9 @@ impl RequestHandler for MemberHandler {
         self.wait_for_differing(false).await;
     }
 
-    /// Completes when the member's data differ from the majority's, so that its clients are disconnected. An error alone would not move a gRPC client to a member with the right data. After a failover the clients stay connected: all members then have the abandoned history, and only their errors can show the cause.
+    /// Completes when the member's data differ from the majority's, so that its clients are disconnected. An
+    /// error alone would not move a gRPC client to a member with the right data. After a failover the clients
+    /// stay connected: all members then have the abandoned history, and only their errors can show the cause.
     async fn dismisses_clients(&self) {
         self.wait_for_differing(true).await;
     }
@@ -281,7 +294,8 @@ impl RequestHandler for MemberHandler {
     }
 }
 
-/// Describes the client to the gRPC services: its connection, address and certificate. The certificate of a JSON request is only logged, unless the request has [`json::CertificateIsUser`].
+/// Describes the client to the gRPC services: its connection, address and certificate. The certificate of a
+/// JSON request is only logged, unless the request has [`json::CertificateIsUser`].
 fn describe(client: &Client) -> Extensions {
     let mut extensions = Extensions::new();
     extensions.insert(client.connection.clone());

@@ -20,8 +20,8 @@ impl Health {
     }
 }
 
-/// Checks for alarms that are not excluded, for a leader, and that a read succeeds. With `serializable` the leader is not
-/// checked, and the read is local.
+/// Checks for alarms that are not excluded, for a leader, and that a read succeeds. With `serializable` the
+/// leader is not checked, and the read is local.
 pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializable: bool) -> Health {
     let reason = match alarm(member, excluded) {
         Some(reason) => reason.to_owned(),
@@ -40,7 +40,8 @@ pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializabl
 fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
     member.alarms().get(AlarmType::None.into()).find_map(|alarm| {
         let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
-        // The alarm of a blocked repair is ignored: it stops no requests, and a failed probe would restart healthy members.
+        // The alarm of a blocked repair is ignored: it stops no requests, and a failed probe would restart
+        // healthy members.
         if alarm.alarm == apply::REPAIR_BLOCKED || excluded.iter().any(|name| name == kind.as_str_name()) {
             return None;
         }
@@ -55,11 +56,13 @@ fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
 /// Reads one key, serializable or linearizable.
 pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(), String> {
     if !serializable {
-        // Only linearizable checks fail at a closed gate. Liveness probes read serializably, and the restart that they would cause does not open the gate.
+        // Only linearizable checks fail at a closed gate. Liveness probes read serializably, and the restart
+        // that they would cause does not open the gate.
         if let Some(reason) = member.gate().reason() {
             return Err(reason);
         }
-        // A hanging disk is checked separately. Reads may succeed with the quorum of the other members, while writes through this member would hang.
+        // A hanging disk is checked separately. Reads may succeed with the quorum of the other members, while
+        // writes through this member would hang.
         if let Some(waited) = member.disk_silence() {
             return Err(format!("the disk of the write-ahead log has not responded for {waited:.1?}"));
         }

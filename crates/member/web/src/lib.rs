@@ -1,15 +1,22 @@
 //! The web side of a member: the API as JSON, pages, and the ports that serve them beside gRPC.
 //!
-//! `transport` has the connections. It passes gRPC calls through here to `grpc`, and other requests to the paths of this crate: `/v3/…`, `/console/`, `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, `/debug/pprof/`.
+//! `transport` has the connections. It passes gRPC calls through here to `grpc`, and other requests to the
+//! paths of this crate: `/v3/…`, `/console/`, `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
+//! `/debug/vars`, `/debug/pprof/`.
 //!
 //! # Terms
 //!
-//! - The *gateway* serves the API as JSON. A *call* is one RPC that it passes to `grpc`. The *console* is the web page for operators.
-//! - The *budget* (crate `admission`) limits the memory and the threads that calls occupy. A *permit* is a reservation in it, and a *turn* is a permit to run on a worker thread.
-//! - The cost of work is measured in *keys*: one key is the time that visiting one key of the index needs. To *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
-//! - A long response arrives from `grpc` in *pieces*. Its *preview* is a first copy, which serves only to measure its length.
+//! - The *gateway* serves the API as JSON. A *call* is one RPC that it passes to `grpc`. The *console* is the
+//!   web page for operators.
+//! - The *budget* (crate `admission`) limits the memory and the threads that calls occupy. A *permit* is a
+//!   reservation in it, and a *turn* is a permit to run on a worker thread.
+//! - The cost of work is measured in *keys*: one key is the time that visiting one key of the index needs. To
+//!   *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
+//! - A long response arrives from `grpc` in *pieces*. Its *preview* is a first copy, which serves only to
+//!   measure its length.
 //! - A *replica* copies a cluster's data and serves clients, but is not a member.
-//! - A member's *gate* refuses requests for keys while its data must not be served, for example because they differ from the majority's.
+//! - A member's *gate* refuses requests for keys while its data must not be served, for example because they
+//!   differ from the majority's.
 //!
 //! # Modules
 //!

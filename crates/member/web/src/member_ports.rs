@@ -102,7 +102,9 @@ impl MemberPorts {
         }))
     }
 
-    /// Serves the ports on runtime thread `shard`. Only the first thread accepts connections: at once on the peer and metrics ports, and on the client ports once the member is ready. Its future completes when the member has stopped and all connections have closed. On other threads the future completes at once.
+    /// Serves the ports on runtime thread `shard`. Only the first thread accepts connections: at once on the
+    /// peer and metrics ports, and on the client ports once the member is ready. Its future completes when
+    /// the member has stopped and all connections have closed. On other threads the future completes at once.
     pub fn serve(self, shard: usize) -> Serving {
         Box::pin(self.serve_shard(shard))
     }
@@ -132,7 +134,8 @@ impl MemberPorts {
         }
     }
 
-    /// Accepts clients once the member is ready. It holds `queue_sender`, which distributes the connections, until the ports close.
+    /// Accepts clients once the member is ready. It holds `queue_sender`, which distributes the connections,
+    /// until the ports close.
     async fn accept_clients(
         self,
         queue_sender: QueueSender<MemberHandler>,
@@ -146,7 +149,8 @@ impl MemberPorts {
             () = member.ready() => {}
             never = log_wait(member) => match never {},
         }
-        // This is decided once, at the start, because a later `auth disable` is meant to open the cluster to all clients.
+        // This is decided once, at the start, because a later `auth disable` is meant to open the cluster to
+        // all clients.
         let is_local_only = server::is_port_unprotected(member);
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
@@ -158,7 +162,8 @@ impl MemberPorts {
                 is_local_only,
             );
         }
-        // Without a leader the ports open after a timeout, but only for operators. So `ready` is called only once the member has reached its cluster.
+        // Without a leader the ports open after a timeout, but only for operators. So `ready` is called only
+        // once the member has reached its cluster.
         tokio::select! {
             () = member.published() => (self.0.ready)(),
             () = server::ports_closing(member) => return,
@@ -166,7 +171,8 @@ impl MemberPorts {
         server::ports_closing(member).await;
     }
 
-    /// Accepts the connections of a port until the member stops. With `is_local_only`, remote connections are refused while authentication is off.
+    /// Accepts the connections of a port until the member stops. With `is_local_only`, remote connections are
+    /// refused while authentication is off.
     fn accept(
         &self,
         queue_sender: &QueueSender<MemberHandler>,

@@ -1,9 +1,11 @@
 //! Decides which web pages may use the API.
 //!
-//! Any page can make its visitor's browser send a POST request to this port, or open a WebSocket. The browser asks no permission for
-//! either, and presents its client certificate, so the member has to refuse them: [`Origins::admit`].
+//! Any page can make its visitor's browser send a POST request to this port, or open a WebSocket. The browser
+//! asks no permission for either, and presents its client certificate, so the member has to refuse them:
+//! [`Origins::admit`].
 //!
-//! A page can also point its own host name to this machine (DNS rebinding). Its requests then count as same-origin, and only the unknown host name reveals them.
+//! A page can also point its own host name to this machine (DNS rebinding). Its requests then count as
+//! same-origin, and only the unknown host name reveals them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +22,8 @@ use transport::Client;
 use crate::access::{self, Access, FETCH_SITE, Names, host_name};
 use crate::console;
 
-/// The log names each origin once in this time, and at most [`MAX_LOGGED`] origins, because any page can cause refusals.
+/// The log names each origin once in this time, and at most [`MAX_LOGGED`] origins, because any page can
+/// cause refusals.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_LOGGED: usize = 10;
 
@@ -62,7 +65,8 @@ pub(crate) enum Refusal {
     OtherOrigin,
     /// The origin is `null`, which does not identify a site.
     NullOrigin,
-    /// `Host` equals the origin without its port. Either a proxy has dropped the port, or the page belongs to another port of the same host.
+    /// `Host` equals the origin without its port. Either a proxy has dropped the port, or the page belongs to
+    /// another port of the same host.
     PortMissing,
     UnknownName,
 }
@@ -102,7 +106,8 @@ impl Origins {
         }
     }
 
-    /// Decides whether a request may use the JSON API, directly or as the console. `has_login` is true if authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
+    /// Decides whether a request may use the JSON API, directly or as the console. `has_login` is true if
+    /// authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
     pub(crate) fn admit(
         &self,
         request: &Request<()>,
@@ -124,10 +129,12 @@ impl Origins {
         let is_same = !host.is_empty() && page.eq_ignore_ascii_case(host);
         let is_console = request.uri().path().starts_with(console::api::PREFIX);
         if !is_browser(headers) {
-            // Programs that open WebSockets invent an origin: the host with any scheme or without its port, `localhost`, or a URL with a path.
+            // Programs that open WebSockets invent an origin: the host with any scheme or without its port,
+            // `localhost`, or a URL with a path.
             let is_portless =
                 page == "localhost" || !page.is_empty() && page.eq_ignore_ascii_case(without_port(host));
-            // A proxy may drop the port from the host, or replace the host and add a header that reveals the proxy.
+            // A proxy may drop the port from the host, or replace the host and add a header that reveals the
+            // proxy.
             let is_proxied =
                 without_port(page).eq_ignore_ascii_case(host) || access::has_proxy_header(request);
             return admit_if(
@@ -139,7 +146,8 @@ impl Origins {
         }
         let is_own = match site {
             Some(site) => site == "same-origin",
-            // A proxy may have replaced the host. The console's API requires a header that only its own origin can send.
+            // A proxy may have replaced the host. The console's API requires a header that only its own
+            // origin can send.
             None => is_console || is_same && (scheme == "https" || !client.is_secure),
         };
         if is_own {
@@ -153,8 +161,8 @@ impl Origins {
         }
     }
 
-    /// Logs the origin of a refused request, at a limited rate. A browser hides the response from the page, so only
-    /// the log can show the remedy.
+    /// Logs the origin of a refused request, at a limited rate. A browser hides the response from the page,
+    /// so only the log can show the remedy.
     pub(crate) fn log(&self, request: &Request<()>, refusal: Refusal) {
         let Some(origin) = request.headers().get(ORIGIN) else { return };
         let shortened =
@@ -166,7 +174,10 @@ impl Origins {
         }
     }
 
-    /// Whether a browser has reached a port of this member under a name that an attacker may own. An IP address or a name without a dot cannot be owned. A port that equals a client port modulo 10,000, such as 12379, counts as a forwarded port of the member. Any other port counts as a proxy's, and is not checked.
+    /// Whether a browser has reached a port of this member under a name that an attacker may own. An IP
+    /// address or a name without a dot cannot be owned. A port that equals a client port modulo 10,000, such
+    /// as 12379, counts as a forwarded port of the member. Any other port counts as a proxy's, and is not
+    /// checked.
     fn may_be_rebound(&self, host: &str) -> bool {
         let name = host_name(host).to_ascii_lowercase();
         let port = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(80);
@@ -178,8 +189,8 @@ impl Origins {
             && !self.hosts.has(&name)
     }
 
-    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` and `null` admit any site, so they do
-    /// not cover a browser with a certificate.
+    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` and `null` admit any
+    /// site, so they do not cover a browser with a certificate.
     fn allowed_origin(&self, request: &Request<()>, client: &Client) -> Option<HeaderValue> {
         let has_certificate = || client.common_name.is_some() && !access::has_proxy_header(request);
         if self.admitted.has("*") {
@@ -204,7 +215,8 @@ impl Origins {
     }
 }
 
-/// Whether a request with an origin comes from a browser. A page may change `User-Agent`, but cannot remove `Sec-Fetch-Site` or `Accept-Language`.
+/// Whether a request with an origin comes from a browser. A page may change `User-Agent`, but cannot remove
+/// `Sec-Fetch-Site` or `Accept-Language`.
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(FETCH_SITE)
         || headers.contains_key(ACCEPT_LANGUAGE)

@@ -1,7 +1,8 @@
-//! The probes for containers: `/livez` checks that this process works, `/readyz` that the member can serve all requests.
+//! The probes for containers: `/livez` checks that this process works, `/readyz` that the member can serve
+//! all requests.
 //!
-//! A probe is a list of checks. Each has a path of its own below the probe's, and `?exclude=` leaves it out. Names and texts
-//! are etcd's.
+//! A probe is a list of checks. Each has a path of its own below the probe's, and `?exclude=` leaves it out.
+//! Names and texts are etcd's.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -26,7 +26,8 @@ const EMPTY: &str = "etcdserver: user name is empty";
 const DENIED: &str = "etcdserver: permission denied";
 const FAILED: &str = "etcdserver: authentication failed, invalid user ID or password";
 
-/// A method's request, and the errors without a user and for the user without permissions; `ok` for an answer.
+/// A method's request, and the errors without a user and for the user without permissions; `ok` for an
+/// answer.
 fn case(method: &str) -> (Bytes, &'static str, &'static str) {
     let key = || Bytes::from("k");
     let range = || RangeRequest { key: key(), ..Default::default() }.encode_to_vec();

@@ -289,7 +289,8 @@ fn top_counts_events_errors_and_times_by_key_by_folder_and_for_a_prefix() {
         ];
         for (by, prefix, expected) in cases {
             let mut rows = Vec::new();
-            // The first request for a prefix that is no folder begins its count, and a stall can outlast the counts.
+            // The first request for a prefix that is no folder begins its count, and a stall can outlast the
+            // counts.
             for _ in 0..10 {
                 for key in ["/a/1", "/b/x/1"] {
                     kv.put(put(key, &"v".repeat(5_000))).await.unwrap();

@@ -1,4 +1,5 @@
-//! A request whose rows are in no cache waits for a thread that may read the disk. Other clients of its shard are served meanwhile.
+//! A request whose rows are in no cache waits for a thread that may read the disk. Other clients of its shard
+//! are served meanwhile.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Long lists are read on other threads, and long responses are sent in steps, between which the other tasks of their
-//! runtime thread run.
+//! Long lists are read on other threads, and long responses are sent in steps, between which the other tasks
+//! of their runtime thread run.
 //!
-//! The tests count the work of each turn of the thread. They also print the CPU time of the longest turn, which depends on
-//! the build and the machine.
+//! The tests count the work of each turn of the thread. They also print the CPU time of the longest turn,
+//! which depends on the build and the machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -88,8 +88,8 @@ impl Observer {
         most
     }
 
-    /// As [`Observer::during`]. Also fails unless the list waits while all threads for long reads are taken, and a put
-    /// succeeds meanwhile.
+    /// As [`Observer::during`]. Also fails unless the list waits while all threads for long reads are taken,
+    /// and a put succeeds meanwhile.
     async fn during_list(&self, what: &str, other: &Channel, list: impl Future<Output = ()>) -> Work {
         let budget = self.1.memory().budget();
         let mut threads = Vec::new();
@@ -215,8 +215,8 @@ fn a_thousand_watchers_far_behind_do_not_block_their_thread() {
         for _ in 0..10 {
             channels.push(connect(address).await);
         }
-        // The streams are opened before, and the watchers are created one after the other, so that a thousand requests
-        // at once are not measured.
+        // The streams are opened before, and the watchers are created one after the other, so that a thousand
+        // requests at once are not measured.
         let mut streams = Vec::new();
         for number in 0..1_000 {
             let (sender, requests) = unbounded_channel();

@@ -517,7 +517,8 @@ fn unusual_inspect_requests_get_responses() {
     });
 }
 
-/// Only the last seconds are counted. If a stall of the machine has pushed calls out of them, another member is tried.
+/// Only the last seconds are counted. If a stall of the machine has pushed calls out of them, another member
+/// is tried.
 #[test]
 fn top_reports_the_load_of_each_client() {
     assert!((0..10).any(|_| top_counts_all_calls()), "the first put was never counted");

@@ -1,4 +1,5 @@
-//! Faults that were found in etcd, and have no test beside those of the parts. `tests/known-etcd-bugs.md` lists all.
+//! Faults that were found in etcd, and have no test beside those of the parts. `tests/known-etcd-bugs.md`
+//! lists all.
 
 use std::time::Duration;
 
@@ -98,7 +99,8 @@ fn users_who_wait_for_locks_at_one_member_have_their_own_rights() {
     );
 }
 
-/// In etcd a read that a change of users overtakes fails with "revision of auth store is old", also without authentication.
+/// In etcd a read that a change of users overtakes fails with "revision of auth store is old", also without
+/// authentication.
 #[test]
 fn without_authentication_no_read_fails_while_users_change() {
     with_member(|channel, _stop| async move {

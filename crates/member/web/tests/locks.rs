@@ -231,7 +231,8 @@ fn a_second_call_of_a_session_is_canceled_independently() {
     });
 }
 
-/// Calls are given up after any number of steps. The holder keeps the lock, and nobody is left in the queue who waits no more.
+/// Calls are given up after any number of steps. The holder keeps the lock, and nobody is left in the queue
+/// who waits no more.
 #[test]
 fn a_call_can_be_canceled_at_any_time() {
     with_member(|channel, _stop| async move {

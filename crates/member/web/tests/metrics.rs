@@ -30,13 +30,15 @@ use web::Access;
 /// etcd 3.7.5's metrics: name, type, labels.
 const ETCD: &str = include_str!("data/metrics.tsv");
 
-/// Metrics without a sample before a member has sent or received a snapshot. The tests of `server` check them.
+/// Metrics without a sample before a member has sent or received a snapshot. The tests of `server` check
+/// them.
 const NOT_YET: [&str; 2] = [
     "etcd_network_snapshot_receive_total_duration_seconds",
     "etcd_network_snapshot_send_total_duration_seconds",
 ];
 
-/// Metrics that this test does not change: failures, snapshots, work under way, and those that only etcd uses.
+/// Metrics that this test does not change: failures, snapshots, work under way, and those that only etcd
+/// uses.
 const UNCHANGED: [&str; 36] = [
     "etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
     "etcd_debugging_disk_backend_commit_spill_duration_seconds",
@@ -76,8 +78,8 @@ const UNCHANGED: [&str; 36] = [
     "process_virtual_memory_max_bytes",
 ];
 
-/// The queries of etcd 3.7.5's mixin, in the rules and panels below `contrib/mixin`: the metric, the labels that it selects or
-/// groups by, and the selected values. (`job`, `instance` and `up` are Prometheus' own.)
+/// The queries of etcd 3.7.5's mixin, in the rules and panels below `contrib/mixin`: the metric, the labels
+/// that it selects or groups by, and the selected values. (`job`, `instance` and `up` are Prometheus' own.)
 const MIXIN: [(&str, &[(&str, &str)]); 25] = [
     ("etcd_disk_backend_commit_duration_seconds_bucket", &[("le", "+Inf")]),
     ("etcd_disk_wal_fsync_duration_seconds_bucket", &[("le", "+Inf")]),

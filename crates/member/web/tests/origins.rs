@@ -1,4 +1,5 @@
-//! What a web page of another origin can do through a browser. `src/origins/tests.rs` has the table of senders.
+//! What a web page of another origin can do through a browser. `src/origins/tests.rs` has the table of
+//! senders.
 
 use web::{Access, Names};
 

@@ -29,7 +29,8 @@ async fn connect(address: SocketAddr) -> (KvClient<Channel>, Streaming<WatchResp
     (KvClient::new(channel), watch)
 }
 
-/// Blocks the last shard in use, and returns its name. Unlike computing, that counts as load even if no core is free.
+/// Blocks the last shard in use, and returns its name. Unlike computing, that counts as load even if no core
+/// is free.
 async fn block_last_shard(member: &Member, time: Duration) -> String {
     let (report, name) = tokio::sync::oneshot::channel();
     let task = async move {

@@ -21,8 +21,8 @@ use web::Access;
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN: &str = "00f067aa0ba902b7";
 
-/// The messages that the collector received. It refuses those with the word `too-large`, as it does with what is above its limit,
-/// and resets the stream of those with the word `reset-it`.
+/// The messages that the collector received. It refuses those with the word `too-large`, as it does with what
+/// is above its limit, and resets the stream of those with the word `reset-it`.
 async fn collect(listener: TcpListener, taken: UnboundedSender<(String, Bytes)>) {
     while let Ok((stream, _)) = listener.accept().await {
         let taken = taken.clone();
@@ -74,8 +74,8 @@ fn range(key: &'static str) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
-/// Reads a key with traces until the collector has one of them: a full batch is sent at once. Returns all that the
-/// collector has received meanwhile.
+/// Reads a key with traces until the collector has one of them: a full batch is sent at once. Returns all
+/// that the collector has received meanwhile.
 async fn read_until_sent(
     kv: &mut KvClient<Channel>,
     spans: &mut UnboundedReceiver<(String, Bytes)>,
@@ -93,7 +93,8 @@ async fn read_until_sent(
     }
 }
 
-/// Runs `work` with a client of a member that sends so many of a million calls to a collector, and with what that gets.
+/// Runs `work` with a client of a member that sends so many of a million calls to a collector, and with what
+/// that gets.
 fn with_collector(
     per_million: u32,
     work: impl AsyncFnOnce(KvClient<Channel>, UnboundedReceiver<(String, Bytes)>, Box<dyn FnOnce() + Send>),
@@ -115,8 +116,8 @@ fn with_collector(
     });
 }
 
-/// Only the calls that their client traces are sent, with the client's span as their parent, since the sampling rate is
-/// zero.
+/// Only the calls that their client traces are sent, with the client's span as their parent, since the
+/// sampling rate is zero.
 #[test]
 fn calls_that_clients_trace_are_sent_to_the_collector() {
     with_collector(0, async |mut kv, mut spans, _stop| {
@@ -147,8 +148,8 @@ fn calls_that_clients_trace_are_sent_to_the_collector() {
     });
 }
 
-/// The member waits only briefly for the collector, and a stall of the machine can use up that time. So one of several
-/// members must succeed.
+/// The member waits only briefly for the collector, and a stall of the machine can use up that time. So one
+/// of several members must succeed.
 #[test]
 fn waiting_spans_are_sent_when_the_member_stops() {
     let is_sent = |_| {

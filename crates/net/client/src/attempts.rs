@@ -23,7 +23,8 @@ use crate::{Client, Error, FailedAttempt, rpc_message};
 pub(crate) const ATTEMPTS: usize = 100;
 /// The pause of a call each time that as many attempts have failed as a majority of the endpoints.
 const BACKOFF: Duration = Duration::from_millis(25);
-/// The pause that replaces [`BACKOFF`] for a stream that is reopened. It is longer, since reopening can cost a login.
+/// The pause that replaces [`BACKOFF`] for a stream that is reopened. It is longer, since reopening can cost
+/// a login.
 const STREAM_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How often a request with an unknown outcome is sent again.
@@ -52,7 +53,8 @@ pub(crate) struct Attempts {
     method: Method,
     repeat: Repeat,
     until: Option<Instant>,
-    /// Whether a proxy forwards the call for its own client. That client gets an error if there is no connection within `dial_timeout`.
+    /// Whether a proxy forwards the call for its own client. That client gets an error if there is no
+    /// connection within `dial_timeout`.
     is_forwarded: bool,
     /// The endpoint of the last attempt.
     last: Option<usize>,
@@ -87,7 +89,9 @@ impl Attempts {
         }
     }
 
-    /// Runs overlapping attempts, for a request that may be executed any number of times. After `patience` without a result, the next attempt begins. The earlier attempts continue, because their members may only be slow. The first attempt uses `connection`, if it is given.
+    /// Runs overlapping attempts, for a request that may be executed any number of times. After `patience`
+    /// without a result, the next attempt begins. The earlier attempts continue, because their members may
+    /// only be slow. The first attempt uses `connection`, if it is given.
     pub(crate) async fn race<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         patience: Duration,
@@ -95,7 +99,8 @@ impl Attempts {
         mut attempt: impl FnMut(Connection) -> F,
     ) -> Result<T, Error> {
         let mut running = FuturesUnordered::new();
-        // The newest attempt, while it is within `patience`: when that time ends, and the attempt's connection.
+        // The newest attempt, while it is within `patience`: when that time ends, and the attempt's
+        // connection.
         let mut newest = None;
         loop {
             if let Some(connection) = connection.take() {
@@ -123,7 +128,8 @@ impl Attempts {
         }
     }
 
-    /// Makes attempts to open a stream. A bidirectional stream is retried only if no attempt has consumed any of `requests`.
+    /// Makes attempts to open a stream. A bidirectional stream is retried only if no attempt has consumed any
+    /// of `requests`.
     pub(crate) async fn open<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         mut requests: BoxStream<'static, Bytes>,
@@ -191,7 +197,8 @@ impl Attempts {
         // A proxy passes the status on unchanged, since its clients need etcd's text.
         let reason = reason.filter(|_| !self.is_forwarded);
         let status = match reason.and_then(|reason| reason.to_str().ok()) {
-            // The member chose the status code for Go's client. This client's callers retry on `Unavailable`, so that code replaces it.
+            // The member chose the status code for Go's client. This client's callers retry on `Unavailable`,
+            // so that code replaces it.
             Some(reason) => Status::unavailable(reason),
             None => for_caller(&status),
         };
@@ -218,7 +225,8 @@ impl Attempts {
         Err(Error::Refused(status))
     }
 
-    /// Reports a failed attempt to the settings' callback. As in etcd's client, failures of the client's own streams are not reported.
+    /// Reports a failed attempt to the settings' callback. As in etcd's client, failures of the client's own
+    /// streams are not reported.
     fn report(&self, status: &Status) {
         if self.is_forwarded || self.method.kind() == MethodKind::Unary {
             let settings = &self.client.inner.settings;
@@ -232,7 +240,8 @@ impl Attempts {
     }
 }
 
-/// The status for the caller, without the headers of the response. A broken connection is `Unavailable`, as in Go's gRPC.
+/// The status for the caller, without the headers of the response. A broken connection is `Unavailable`, as
+/// in Go's gRPC.
 fn for_caller(status: &Status) -> Status {
     match std::iter::successors(status.source(), |error| (*error).source()).last() {
         Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
@@ -242,7 +251,8 @@ fn for_caller(status: &Status) -> Status {
     }
 }
 
-/// Whether a proxy between client and server has closed the stream. HAProxy, for example, closes an idle stream without a status, or resets it.
+/// Whether a proxy between client and server has closed the stream. HAProxy, for example, closes an idle
+/// stream without a status, or resets it.
 fn is_cut(status: &Status) -> bool {
     matches!(status.code(), Code::Cancelled | Code::Internal)
         || status.code() == Code::Unknown && status.message().contains("missing grpc-status")
@@ -256,7 +266,8 @@ fn was_not_processed(status: &Status) -> bool {
         let is_refused = error.downcast_ref::<h2::Error>().is_some_and(|error| {
             error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
         });
-        // The call that gets the last stream ID of a connection fails before its body is sent. h2 reports that only in the error's text.
+        // The call that gets the last stream ID of a connection fails before its body is sent. h2 reports
+        // that only in the error's text.
         let is_last = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
         is_canceled || is_refused || is_last || error.is::<ConnectError>()
     })

@@ -1,6 +1,9 @@
-//! One connection to a server. It is first dialled, then *greeted* by the server's first HTTP/2 frame, and finally *retired*, after which it gets no new requests.
+//! One connection to a server. It is first dialled, then *greeted* by the server's first HTTP/2 frame, and
+//! finally *retired*, after which it gets no new requests.
 //!
-//! A successful TCP connect proves little: the kernel accepts connections for a frozen process, a load balancer accepts them for a dead one, and hyper's handshake only writes. So only the server's first frame shows that a request can be sent.
+//! A successful TCP connect proves little: the kernel accepts connections for a frozen process, a load
+//! balancer accepts them for a dead one, and hyper's handshake only writes. So only the server's first frame
+//! shows that a request can be sent.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -58,7 +61,8 @@ impl Connection {
     }
 }
 
-/// A socket that reports the server's greeting, and retires its connection when hyper closes it, as after an unanswered ping.
+/// A socket that reports the server's greeting, and retires its connection when hyper closes it, as after an
+/// unanswered ping.
 pub(crate) struct Observed {
     stream: Stream,
     state: watch::Sender<ConnectionState>,

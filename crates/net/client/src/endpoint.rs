@@ -19,12 +19,12 @@ use super::Settings;
 use super::connection::{Connection, ConnectionState, Observed};
 use go_compat::system_words;
 
-/// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than every five
-/// seconds.
+/// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than
+/// every five seconds.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// The bytes that the server may send on all streams before they are read: HTTP/2's maximum, so that one slow reader does not
-/// block the other streams.
+/// The bytes that the server may send on all streams before they are read: HTTP/2's maximum, so that one slow
+/// reader does not block the other streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// The time to connect and to receive the server's greeting, as in Go's gRPC.
@@ -115,13 +115,15 @@ impl Endpoint {
         }
     }
 
-    /// When the server's certificate expires, in seconds since 1970; `None` without TLS or if the server cannot be reached.
+    /// When the server's certificate expires, in seconds since 1970; `None` without TLS or if the server
+    /// cannot be reached.
     pub(crate) async fn certificate_end(&self, settings: &Settings) -> Option<i64> {
         let tls = self.is_secure(settings).then_some(&settings.tls)?;
         timeout(settings.dial_timeout, self.dial(Some(tls))).await.ok()?.ok()?.certificate_end()
     }
 
-    /// Whether the server expects TLS although this endpoint is configured without it. Such a server closes plain connections without any error message.
+    /// Whether the server expects TLS although this endpoint is configured without it. Such a server closes
+    /// plain connections without any error message.
     pub(crate) async fn needs_tls(&self, settings: &Settings) -> bool {
         if self.is_secure(settings) {
             return false;
@@ -175,7 +177,8 @@ impl Endpoint {
         let state = watch::Sender::new(ConnectionState::default());
         let mut socket = Some(TokioIo::new(Observed::new(stream, state.clone())));
         let lost = format!("the connection to {self} was lost");
-        // The connector yields the socket only once. The channel calls it again after the connection has broken, and must then fail, since only the pool dials.
+        // The connector yields the socket only once. The channel calls it again after the connection has
+        // broken, and must then fail, since only the pool dials.
         let connector = service_fn(move |_: Uri| {
             std::future::ready(socket.take().ok_or_else(|| io::Error::other(lost.clone())))
         });

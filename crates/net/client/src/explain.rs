@@ -1,4 +1,5 @@
-//! Diagnoses why an endpoint cannot be used, in one line that names the fix. This complements the client's ordinary errors, which copy Go's messages because scripts may parse them.
+//! Diagnoses why an endpoint cannot be used, in one line that names the fix. This complements the client's
+//! ordinary errors, which copy Go's messages because scripts may parse them.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub async fn is_listening(endpoint: &str, limit: Duration) -> bool {
     matches!(timeout(limit, Endpoint::parse(endpoint).dial(None)).await, Ok(Ok(_)))
 }
 
-/// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry cannot help then.
+/// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry
+/// cannot help then.
 pub(crate) async fn tls_mismatch(target: &Endpoint, settings: &Settings) -> Option<String> {
     if !target.is_secure(settings) {
         return target
@@ -49,7 +51,8 @@ pub(crate) async fn tls_mismatch(target: &Endpoint, settings: &Settings) -> Opti
     rejected_certificate(target, settings, stream).await
 }
 
-/// The diagnosis if the server rejects the client's certificate. In TLS 1.3 the client finishes its handshake before the server has checked that certificate, so a rejection appears only at the first read.
+/// The diagnosis if the server rejects the client's certificate. In TLS 1.3 the client finishes its handshake
+/// before the server has checked that certificate, so a rejection appears only at the first read.
 async fn rejected_certificate(target: &Endpoint, settings: &Settings, mut stream: Stream) -> Option<String> {
     let first_read = async {
         // If the server has closed the connection, its alert can still be read.

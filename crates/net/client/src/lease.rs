@@ -21,8 +21,8 @@ const RETRY: Duration = Duration::from_millis(500);
 /// How long [`Session::give_up`] waits for the revocation of its lease.
 const GIVE_UP: Duration = Duration::from_secs(2);
 
-/// Renews a lease each time after a third of its time to live. A renewal without a response after another sixth is also sent to the next
-/// endpoint, so four members can be tried in time.
+/// Renews a lease each time after a third of its time to live. A renewal without a response after another
+/// sixth is also sent to the next endpoint, so four members can be tried in time.
 pub struct KeepAlive {
     client: Client,
     attempts: Attempts,
@@ -50,7 +50,8 @@ impl KeepAlive {
         KeepAlive { client: client.clone(), attempts, id, open: None, ttl, next: now, end: now + ttl }
     }
 
-    /// Waits until the next renewal is due, sends it, and returns the response. Returns `None` if the lease has expired or was revoked.
+    /// Waits until the next renewal is due, sends it, and returns the response. Returns `None` if the lease
+    /// has expired or was revoked.
     pub async fn next(&mut self) -> Option<LeaseKeepAliveResponse> {
         sleep_until(self.next).await;
         loop {
@@ -134,7 +135,8 @@ impl Session {
         Ok(Session { lease: granted.id, ended })
     }
 
-    /// Revokes the lease, which deletes all its keys, including any whose creation got no response. If the revocation gets no response either, the lease expires after this process has exited.
+    /// Revokes the lease, which deletes all its keys, including any whose creation got no response. If the
+    /// revocation gets no response either, the lease expires after this process has exited.
     pub async fn give_up(&self, client: &Client) {
         let _ = client.call(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + GIVE_UP)).await;
     }

@@ -1,12 +1,15 @@
 //! A gRPC client of a cluster. It uses any endpoint that responds, and retries requests if that is safe.
 //!
-//! `etcdctl` sends its own requests ([`Client::call`], [`Client::open`]), a proxy forwards those of its clients
-//! ([`Client::forward`], [`Client::forward_stream`]). For all of them, `attempts` chooses the endpoint and decides whether to retry. Error messages copy those of etcd's Go client, since scripts parse them.
+//! `etcdctl` sends its own requests ([`Client::call`], [`Client::open`]), a proxy forwards those of its
+//! clients ([`Client::forward`], [`Client::forward_stream`]). For all of them, `attempts` chooses the
+//! endpoint and decides whether to retry. Error messages copy those of etcd's Go client, since scripts parse
+//! them.
 //!
-//! A connection is *greeted* once the server's first HTTP/2 frame has arrived, and only then gets requests. A connection that has failed is *retired*: it gets no new requests, and the pool replaces it.
+//! A connection is *greeted* once the server's first HTTP/2 frame has arrived, and only then gets requests. A
+//! connection that has failed is *retired*: it gets no new requests, and the pool replaces it.
 //!
-//! Only encoding and decoding are generic. The calls work on bytes and return boxed futures, because the body of an `async fn` is
-//! compiled again in every crate that awaits it.
+//! Only encoding and decoding are generic. The calls work on bytes and return boxed futures, because the body
+//! of an `async fn` is compiled again in every crate that awaits it.
 //!
 //! | module | contents |
 //! |---|---|
@@ -147,12 +150,14 @@ impl Client {
         self.pool().names().to_vec()
     }
 
-    /// When the certificate of the first endpoint expires, in seconds since 1970; `None` without TLS or if the endpoint cannot be reached.
+    /// When the certificate of the first endpoint expires, in seconds since 1970; `None` without TLS or if
+    /// the endpoint cannot be reached.
     pub async fn certificate_end(&self) -> Option<i64> {
         Endpoint::parse(self.endpoints().first()?).certificate_end(&self.inner.settings).await
     }
 
-    /// Replaces the endpoints by the client URLs of the cluster's members, without learners. Calls under way are not affected.
+    /// Replaces the endpoints by the client URLs of the cluster's members, without learners. Calls under way
+    /// are not affected.
     ///
     /// # Errors
     /// The cluster does not respond.
@@ -228,7 +233,8 @@ impl Client {
         decode(response.into_inner()).map_err(Error::Refused)
     }
 
-    /// Sends a write that does no harm if it is executed twice, even much later. It has no deadline, and is retried if its outcome is unknown.
+    /// Sends a write that does no harm if it is executed twice, even much later. It has no deadline, and is
+    /// retried if its outcome is unknown.
     ///
     /// # Errors
     /// The same as for [`Client::call`].
@@ -267,7 +273,9 @@ impl Client {
         Box::pin(async move {
             let mut attempts = Attempts::new(self, method, repeat, until);
             let mut retries = 1..ATTEMPTS;
-            // A request is retried if a change of users or roles has overtaken it, which can also happen with a certificate instead of a token, or if a login can renew its token. A token that the user has given cannot be renewed.
+            // A request is retried if a change of users or roles has overtaken it, which can also happen with
+            // a certificate instead of a token, or if a login can renew its token. A token that the user has
+            // given cannot be renewed.
             let is_stale = |error: &Error| {
                 self.inner.settings.token.is_empty() && error.is(api::Error::AuthOldRevision)
                     || self.has_password() && NEED_LOGIN.iter().any(|known| error.is(*known))
@@ -332,7 +340,8 @@ impl Client {
         Box::pin(async move { attempts.open(requests, attempt).await })
     }
 
-    /// Opens a stream on one connection, and sends its first request. Further requests are sent through the returned sender.
+    /// Opens a stream on one connection, and sends its first request. Further requests are sent through the
+    /// returned sender.
     async fn open_with_sender<Q: Message + 'static, A>(
         &self,
         connection: Connection,
@@ -348,7 +357,8 @@ impl Client {
         Ok((requests, Responses { connection, responses, kind: PhantomData }))
     }
 
-    /// Opens a stream on one connection. A stream cannot replace its token later, so this first logs in at the member that will check the token.
+    /// Opens a stream on one connection. A stream cannot replace its token later, so this first logs in at
+    /// the member that will check the token.
     fn open_at(
         &self,
         connection: Connection,

@@ -1,6 +1,8 @@
 //! Connections to all endpoints, which are used in turn.
 //!
-//! Each endpoint has a task that dials it, and nothing else dials. The task offers its connection to calls from the server's greeting until the connection is closed or retired, and then dials again. So a member that is stopped, frozen or unreachable gets no new calls.
+//! Each endpoint has a task that dials it, and nothing else dials. The task offers its connection to calls
+//! from the server's greeting until the connection is closed or retired, and then dials again. So a member
+//! that is stopped, frozen or unreachable gets no new calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -55,7 +57,8 @@ enum Slot {
 }
 
 impl Pool {
-    /// Begins to connect to all endpoints. As in Go's gRPC, a random one is used first, so that running a command again can avoid a member that has lost its quorum.
+    /// Begins to connect to all endpoints. As in Go's gRPC, a random one is used first, so that running a
+    /// command again can avoid a member that has lost its quorum.
     ///
     /// # Errors
     /// There is no endpoint.
@@ -80,7 +83,8 @@ impl Pool {
         &self.state.settings.endpoints
     }
 
-    /// The next open connection and the position of its endpoint. Waits until there is one. The endpoint `avoided` comes last.
+    /// The next open connection and the position of its endpoint. Waits until there is one. The endpoint
+    /// `avoided` comes last.
     ///
     /// # Errors
     /// The TLS settings fit none of the endpoints.
@@ -106,7 +110,8 @@ impl Pool {
 
     fn next_open(&self, first: usize) -> Option<(usize, Connection)> {
         let slots = self.state.slots.borrow();
-        // With `single_connection`, a retired connection is never replaced. It is still returned, so that the call fails at once.
+        // With `single_connection`, a retired connection is never replaced. It is still returned, so that the
+        // call fails at once.
         let is_single = self.state.settings.single_connection;
         (0..slots.len()).map(|step| first.wrapping_add(step) % slots.len()).find_map(|at| match &slots[at] {
             Slot::Open(connection) if is_single || !connection.is_retired() => Some((at, connection.clone())),
@@ -114,7 +119,8 @@ impl Pool {
         })
     }
 
-    /// The message of a TLS mismatch, if all endpoints have one and at least one was diagnosed since `time`. An older diagnosis does not suffice, since a certificate may have been renewed.
+    /// The message of a TLS mismatch, if all endpoints have one and at least one was diagnosed since `time`.
+    /// An older diagnosis does not suffice, since a certificate may have been renewed.
     fn mismatch_since(&self, time: Instant) -> Option<String> {
         let mut recent = None;
         for slot in self.state.slots.borrow().iter() {
@@ -167,7 +173,8 @@ impl State {
 
     /// Makes one attempt to connect. If the server does not greet, this checks for a TLS mismatch.
     ///
-    /// A check that finds nothing is not repeated until a connection has opened. The check needs a connection of its own, so behind a round-robin load balancer it could get the live member every time.
+    /// A check that finds nothing is not repeated until a connection has opened. The check needs a connection
+    /// of its own, so behind a round-robin load balancer it could get the live member every time.
     async fn connect(&self, endpoint: &Endpoint, dialled: Instant, may_diagnose: &mut bool) -> Slot {
         let failed = |message| Slot::Failed { message, at: Instant::now() };
         let connection = match endpoint.connect(&self.settings).await {

@@ -1,4 +1,5 @@
-//! A codec for encoded messages, so that the code for calls is compiled once and not for each type of message.
+//! A codec for encoded messages, so that the code for calls is compiled once and not for each type of
+//! message.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
@@ -32,7 +33,8 @@ impl Encoder for Raw {
         Ok(())
     }
 
-    /// Flushes after each message, so that each begins a new HTTP/2 frame. Some gRPC implementations read only one message from a frame.
+    /// Flushes after each message, so that each begins a new HTTP/2 frame. Some gRPC implementations read
+    /// only one message from a frame.
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(512, 0)
     }

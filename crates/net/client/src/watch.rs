@@ -15,8 +15,8 @@ use tonic::Status;
 use crate::attempts::{Attempts, Repeat};
 use crate::{Client, Error, Responses, is_known, rpc_message};
 
-/// How long a watch that has lost its member waits for the others to elect a leader. A member waits three default election timeouts
-/// before it cancels an open watch.
+/// How long a watch that has lost its member waits for the others to elect a leader. A member waits three
+/// default election timeouts before it cancels an open watch.
 const ELECTION: Duration = Duration::from_secs(3);
 
 /// One response of a watch: events, a progress notification, or the watch's end.
@@ -143,7 +143,8 @@ impl Watch {
         Notice { canceled: true, error: Some(message), ..Notice::default() }
     }
 
-    /// Converts a response into a message for the caller, and records the revision from which the watch resumes after a reconnect. Returns `None` for the confirmation that the watch was created.
+    /// Converts a response into a message for the caller, and records the revision from which the watch
+    /// resumes after a reconnect. Returns `None` for the confirmation that the watch was created.
     fn convert_response(&mut self, response: WatchResponse) -> Option<Notice> {
         let header = response.header.unwrap_or_default();
         if response.created {

@@ -37,7 +37,8 @@ pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), Unreachabl
     }
 }
 
-/// Sends a GET request for `path`, and returns the body. `tls` must offer HTTP/1, unlike the TLS client in `settings`.
+/// Sends a GET request for `path`, and returns the body. `tls` must offer HTTP/1, unlike the TLS client in
+/// `settings`.
 ///
 /// # Errors
 /// The status is not 200, or nothing arrives for `limit`.

@@ -5,7 +5,8 @@
 //! | `/_etcd/registry/<token>/_config/size` | the number of members, written by the operator |
 //! | `/_etcd/registry/<token>/members/<id>` | `name=url,…` of the member with this id in hexadecimal |
 //!
-//! The members whose keys were created first belong to the cluster. Those that register when it is full do not.
+//! The members whose keys were created first belong to the cluster. Those that register when it is full do
+//! not.
 
 /// The keys of one cluster.
 pub(crate) struct Keys {

@@ -1,4 +1,5 @@
-//! Joins a cluster at a discovery service: checks that it is not full, registers, and waits for the other members.
+//! Joins a cluster at a discovery service: checks that it is not full, registers, and waits for the other
+//! members.
 
 use std::fmt;
 use std::time::Duration;
@@ -42,7 +43,8 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Registers the member `id` with `own`, which has the form `name=url,…`. Returns the cluster in the form of
-/// `--initial-cluster` once all its members are registered. Waits without a limit for members, and for the service.
+/// `--initial-cluster` once all its members are registered. Waits without a limit for members, and for the
+/// service.
 ///
 /// A member that was registered before, with the same id, keeps its place.
 ///
@@ -193,7 +195,8 @@ impl Joining {
         }
     }
 
-    /// Waits until all members are registered. False if events were missed, so that the members are to be read again.
+    /// Waits until all members are registered. False if events were missed, so that the members are to be
+    /// read again.
     async fn wait(&mut self, known: &mut Registration) -> Result<bool, Error> {
         tracing::info!(
             clusterSize = known.size,
@@ -226,7 +229,8 @@ impl Joining {
                     compact_revision = response.compact_revision,
                     "the discovery service canceled a watch"
                 );
-                // After a compaction the members are read again at once, and after any other cancellation with backoff.
+                // After a compaction the members are read again at once, and after any other cancellation
+                // with backoff.
                 return match response.compact_revision {
                     0 => Err(Failure::Transient(response.cancel_reason)),
                     _ => Ok(false),

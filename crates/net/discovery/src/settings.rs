@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The settings for a discovery service. Each field is the flag `--discovery-…` of the same name, or the key of
-/// `discovery-config` in the configuration file.
+/// The settings for a discovery service. Each field is the flag `--discovery-…` of the same name, or the key
+/// of `discovery-config` in the configuration file.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The token of the cluster.
@@ -70,7 +70,8 @@ impl Default for Settings {
 
 impl Settings {
     pub(crate) fn dial_limit(&self) -> Duration {
-        // A day stands for "no limit". Unlike `Duration::MAX`, it can be added to an instant without overflow.
+        // A day stands for "no limit". Unlike `Duration::MAX`, it can be added to an instant without
+        // overflow.
         const NONE: Duration = Duration::from_secs(24 * 3600);
         if self.dial_timeout.is_zero() { NONE } else { self.dial_timeout }
     }

@@ -21,16 +21,17 @@ pub struct Advertised {
 /// The members from a domain's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SrvMembers {
-    /// `name=url` for each record. This member has its own name. The others have numbers until they publish their names.
+    /// `name=url` for each record. This member has its own name. The others have numbers until they publish
+    /// their names.
     pub members: Vec<String>,
-    /// The error of each service without usable records, in etcd's words. Most domains have records for only one of the two
-    /// services, so an error here is no failure by itself.
+    /// The error of each service without usable records, in etcd's words. Most domains have records for only
+    /// one of the two services, so an error here is no failure by itself.
     pub errors: Vec<String>,
 }
 
 /// Looks up the members of `domain` in the services `_etcd-server-ssl._tcp` and `_etcd-server._tcp`. A suffix
-/// (`--discovery-srv-name`) is added to the name of the service as `-suffix`. A record is this member's if it leads to an
-/// address of `advertised`.
+/// (`--discovery-srv-name`) is added to the name of the service as `-suffix`. A record is this member's if it
+/// leads to an address of `advertised`.
 pub async fn by_srv(
     resolver: &Resolver,
     domain: &str,

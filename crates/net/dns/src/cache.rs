@@ -1,7 +1,8 @@
 //! Lookups for hosts that are dialed repeatedly, while name servers may be slow or down.
 //!
-//! A lookup runs on a thread of its own and finishes even if its caller has given up, so the next caller gets the result.
-//! There is one lookup per host at a time. The last good result is used while a lookup is slow, or if it fails.
+//! A lookup runs on a thread of its own and finishes even if its caller has given up, so the next caller gets
+//! the result. There is one lookup per host at a time. The last good result is used while a lookup is slow,
+//! or if it fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -90,7 +91,8 @@ impl Cache {
         (host.last_good.clone(), lookup)
     }
 
-    /// Starts a lookup on a thread of its own. A runtime's blocking pool is not used, since its shutdown would wait for the lookup.
+    /// Starts a lookup on a thread of its own. A runtime's blocking pool is not used, since its shutdown
+    /// would wait for the lookup.
     fn spawn(self: &Arc<Self>, name: &str) -> io::Result<Lookup> {
         let (sender, outcome) = watch::channel(None);
         let cache = Arc::clone(self);

@@ -7,7 +7,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 /// The file with the names of hosts, which comes before name servers.
 const HOSTS: &str = "/etc/hosts";
 
-/// The addresses of a host at a port. A name with a final dot is fully qualified, so no search domain is appended. `/etc/hosts` has names without that dot, and the C library does not match them, so this function searches that file itself.
+/// The addresses of a host at a port. A name with a final dot is fully qualified, so no search domain is
+/// appended. `/etc/hosts` has names without that dot, and the C library does not match them, so this function
+/// searches that file itself.
 ///
 /// # Errors
 /// The host is unknown, or no name server responds.

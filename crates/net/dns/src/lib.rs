@@ -1,7 +1,10 @@
-//! DNS queries that the C library does not offer: SRV records, and all names of an address instead of the first. The
-//! servers are those in `/etc/resolv.conf`. Addresses of hosts come from the C library, which knows more sources.
+//! DNS queries that the C library does not offer: SRV records, and all names of an address instead of the
+//! first. The servers are those in `/etc/resolv.conf`. Addresses of hosts come from the C library, which
+//! knows more sources.
 //!
-//! Messages are read and written by `simple-dns`, and `resolv.conf` by `resolv-conf`. This crate only queries one server after the other, and reports failures with the texts of Go's resolver, as etcd does. `hickory-resolver` would do all of it, but would add 40 crates.
+//! Messages are read and written by `simple-dns`, and `resolv.conf` by `resolv-conf`. This crate only queries
+//! one server after the other, and reports failures with the texts of Go's resolver, as etcd does.
+//! `hickory-resolver` would do all of it, but would add 40 crates.
 
 mod cache;
 mod hosts;
@@ -26,7 +29,8 @@ use tokio::net::{TcpStream, UdpSocket};
 const MAX_NAME: usize = 253;
 /// The buffer for datagrams. Some servers send more than they were asked to.
 const MAX_DATAGRAM: usize = 4096;
-/// The longest response that servers are asked to send as a datagram (EDNS, RFC 6891). This size passes all networks without fragmentation.
+/// The longest response that servers are asked to send as a datagram (EDNS, RFC 6891). This size passes all
+/// networks without fragmentation.
 const EDNS_PAYLOAD: u16 = 1232;
 /// The port of name servers.
 const PORT: u16 = 53;
@@ -60,7 +64,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// The target to look up: a fully qualified name with its final dot, so that no search domain is appended (RFC 2782).
+    /// The target to look up: a fully qualified name with its final dot, so that no search domain is appended
+    /// (RFC 2782).
     pub fn host(&self) -> String {
         match self.target.parse::<IpAddr>() {
             // An IP address is not allowed in an SRV record, but is accepted.
@@ -271,7 +276,8 @@ fn address(server: &ScopedIp) -> SocketAddr {
     }
 }
 
-/// Queries a server over UDP, and over TCP if the response is truncated. `edns_payload` is the longest datagram to announce with EDNS, or None for no EDNS.
+/// Queries a server over UDP, and over TCP if the response is truncated. `edns_payload` is the longest
+/// datagram to announce with EDNS, or None for no EDNS.
 async fn query<R: Record>(
     server: SocketAddr,
     name: &str,

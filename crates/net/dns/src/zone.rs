@@ -1,5 +1,5 @@
-//! IPv6 addresses with a zone, which names the interface of a link-local address. A URL escapes the percent sign:
-//! `http://[fe80::1%25eth0]:2380`.
+//! IPv6 addresses with a zone, which names the interface of a link-local address. A URL escapes the percent
+//! sign: `http://[fe80::1%25eth0]:2380`.
 
 use std::borrow::Cow;
 use std::net::Ipv6Addr;

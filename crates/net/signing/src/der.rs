@@ -1,5 +1,5 @@
-//! A parser for DER. It accepts some deviations from the standard, since issued certificates cannot be corrected.
-//! The crate `der` refuses these, and `x509-parser` would bring ten further crates.
+//! A parser for DER. It accepts some deviations from the standard, since issued certificates cannot be
+//! corrected. The crate `der` refuses these, and `x509-parser` would bring ten further crates.
 
 use p256::pkcs8::ObjectIdentifier;
 
@@ -79,7 +79,8 @@ pub fn bytes(bits: &[u8]) -> Option<&[u8]> {
 
 /// An object identifier in dotted form, or else in hexadecimal. Different contents have different texts.
 pub fn id(contents: &[u8]) -> String {
-    // `ObjectIdentifier` drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299 as 2.5.4.3, the common name. Such identifiers are shown in hexadecimal.
+    // `ObjectIdentifier` drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299
+    // as 2.5.4.3, the common name. Such identifiers are shown in hexadecimal.
     let mut arcs = contents.split_inclusive(|byte| *byte < 0x80);
     let is_exact = !arcs.any(|arc| matches!(arc, [0x80, ..] | [0x90..=0xff, _, _, _, _, ..]));
     let id = ObjectIdentifier::from_bytes(contents).ok().filter(|_| is_exact);

@@ -2,7 +2,8 @@
 
 use crate::Kind;
 
-/// Converts a signature from DER to fixed length. `None` if it is malformed, or `curve` is not an ECDSA curve.
+/// Converts a signature from DER to fixed length. `None` if it is malformed, or `curve` is not an ECDSA
+/// curve.
 pub fn to_fixed(curve: Kind, der: &[u8]) -> Option<Vec<u8>> {
     match curve {
         Kind::P256 => Some(p256::ecdsa::Signature::from_der(der).ok()?.to_vec()),
@@ -12,7 +13,8 @@ pub fn to_fixed(curve: Kind, der: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Converts a signature from fixed length to DER. `None` if it is malformed, or `curve` is not an ECDSA curve.
+/// Converts a signature from fixed length to DER. `None` if it is malformed, or `curve` is not an ECDSA
+/// curve.
 pub fn to_der(curve: Kind, fixed: &[u8]) -> Option<Vec<u8>> {
     match curve {
         Kind::P256 => Some(p256::ecdsa::Signature::from_slice(fixed).ok()?.to_der().as_bytes().to_vec()),

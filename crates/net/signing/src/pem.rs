@@ -1,9 +1,9 @@
 //! Parses PEM files.
 //!
-//! Blocks are found anywhere in a file: after other text or a byte-order mark, in UTF-16, with any line ends, and
-//! without a line end between two blocks. For other formats the message names the command that converts them. No
-//! message contains parts of a file, which may be a key. `rustls-pki-types` is not used, because it reads only whole lines of UTF-8, and recognizes no
-//! other format.
+//! Blocks are found anywhere in a file: after other text or a byte-order mark, in UTF-16, with any line ends,
+//! and without a line end between two blocks. For other formats the message names the command that converts
+//! them. No message contains parts of a file, which may be a key. `rustls-pki-types` is not used, because it
+//! reads only whole lines of UTF-8, and recognizes no other format.
 
 use std::fmt;
 
@@ -163,7 +163,8 @@ pub fn explain(file: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Whether the contents of the DER sequence in `file` begin with these bytes. Each possible size of its length field is tried.
+/// Whether the contents of the DER sequence in `file` begin with these bytes. Each possible size of its
+/// length field is tried.
 fn starts(file: &[u8], beginning: &[u8]) -> bool {
     (2..=6).any(|place| file.get(place..).is_some_and(|rest| rest.starts_with(beginning)))
 }

@@ -107,7 +107,8 @@ impl PrivateKey {
     fn read(der: &[u8]) -> Result<PrivateKey, String> {
         let values = der::children(der).ok_or(DAMAGED)?;
         match values.as_slice() {
-            // PKCS #8, whose algorithm identifiers are those of RSA, elliptic curves and Ed25519 in the first three arms.
+            // PKCS #8, whose algorithm identifiers are those of RSA, elliptic curves and Ed25519 in the first
+            // three arms.
             [(INTEGER, _), (SEQUENCE, algorithm), (OCTETS, key), ..] => {
                 let algorithm = der::inside(algorithm).ok_or(DAMAGED)?;
                 let Some((OBJECT, id)) = algorithm.first() else { return Err(DAMAGED.to_owned()) };
@@ -163,7 +164,8 @@ impl PrivateKey {
             _ => 0,
         };
         match (self.public.kind, algorithm) {
-            // The padded hash must fit into the modulus. PKCS #1 v1.5 adds a DigestInfo prefix of 19 bytes and at least 11 bytes of padding.
+            // The padded hash must fit into the modulus. PKCS #1 v1.5 adds a DigestInfo prefix of 19 bytes
+            // and at least 11 bytes of padding.
             (Kind::Rsa, Algorithm::RsaPkcs1(hash)) => hash.length() + 19 + 11 <= length,
             (Kind::Rsa, Algorithm::RsaPss(hash)) => 2 * hash.length() + 2 <= length,
             (Kind::P256, Algorithm::Ecdsa(Hash::Sha256))

@@ -1,5 +1,5 @@
-//! Public keys, and the verification of signatures, with any combination of key and hash that Go accepts. MD5 and
-//! SHA-1 are rejected as insecure.
+//! Public keys, and the verification of signatures, with any combination of key and hash that Go accepts. MD5
+//! and SHA-1 are rejected as insecure.
 
 use p256::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::signature::{
@@ -172,7 +172,8 @@ impl PublicKey {
         let values = der::children(der).ok_or_else(damaged)?;
         let key = match (block.kind, values.as_slice()) {
             (pem::Kind::Certificate, [(SEQUENCE, signed), ..]) => {
-                // The public key is the fifth sequence, after the algorithm, the issuer, the validity and the subject.
+                // The public key is the fifth sequence, after the algorithm, the issuer, the validity and the
+                // subject.
                 let signed = der::inside(signed).ok_or_else(damaged)?;
                 signed
                     .iter()
@@ -250,7 +251,8 @@ impl PublicKey {
         }
     }
 
-    /// Verifies a signature with an RSA key that is too small for ring. `None` if the key is large enough for ring.
+    /// Verifies a signature with an RSA key that is too small for ring. `None` if the key is large enough for
+    /// ring.
     fn has_signed_small(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<bool> {
         /// The encoded length of a key with 2048 bits and the usual exponent.
         const LEAST_OF_RING: usize = 270;
@@ -371,8 +373,8 @@ mod tests {
                 }
             }
         }
-        // Both paddings with three hashes, except for PSS with SHA-512 and 1024 bits, and one algorithm for each
-        // other key.
+        // Both paddings with three hashes, except for PSS with SHA-512 and 1024 bits, and one algorithm for
+        // each other key.
         assert_eq!(signed, 4 * 6 - 1 + 4);
     }
 

@@ -1,6 +1,8 @@
-//! Remembers valid signatures, since a client presents the same token with each request, and the same certificate on each connection.
+//! Remembers valid signatures, since a client presents the same token with each request, and the same
+//! certificate on each connection.
 //!
-//! A signature that is valid once is valid for ever. Expiry and revocation are not part of it, so the caller checks them each time.
+//! A signature that is valid once is valid for ever. Expiry and revocation are not part of it, so the caller
+//! checks them each time.
 
 use std::collections::BTreeSet;
 use std::fmt;

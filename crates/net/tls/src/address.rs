@@ -66,7 +66,8 @@ fn names_in(file: &str, address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Checks that a certificate's `names` cover the address `remote`: directly, by a reverse lookup of the address, or by a forward lookup of a name. A certificate without names is valid for any address.
+/// Checks that a certificate's `names` cover the address `remote`: directly, by a reverse lookup of the
+/// address, or by a forward lookup of a name. A certificate without names is valid for any address.
 ///
 /// # Errors
 /// No name or address in the certificate matches.

@@ -1,6 +1,7 @@
 //! Parses X.509 certificates.
 //!
-//! Certificates are parsed as in Go: version 1 is accepted, and so is a name in any character set. [`crate::trust`] decides whether a certificate is trusted.
+//! Certificates are parsed as in Go: version 1 is accepted, and so is a name in any character set.
+//! [`crate::trust`] decides whether a certificate is trusted.
 
 use rustls_pki_types::CertificateDer;
 use signing::der::{self, BITS, CONTEXT_0, INTEGER, OBJECT, SEQUENCE, SET, Value, magnitude};
@@ -13,7 +14,8 @@ use crate::names::{Constraints, Names};
 /// A certificate that could be read, trusted or not.
 #[derive(Debug)]
 pub(crate) struct Certificate {
-    /// The whole certificate in DER, without the trust settings that openssl appends to a `TRUSTED CERTIFICATE`.
+    /// The whole certificate in DER, without the trust settings that openssl appends to a
+    /// `TRUSTED CERTIFICATE`.
     pub(crate) der: CertificateDer<'static>,
     /// The serial number, without leading zeros.
     pub(crate) serial: Vec<u8>,
@@ -111,7 +113,8 @@ impl Certificate {
     }
 }
 
-/// Parses a UTCTime (tag 0x17, with a year of two digits) or a GeneralizedTime (tag 0x18) into seconds since 1970.
+/// Parses a UTCTime (tag 0x17, with a year of two digits) or a GeneralizedTime (tag 0x18) into seconds
+/// since 1970.
 fn seconds(value: &Value<'_>) -> Option<i64> {
     let digits = value.contents.strip_suffix(b"Z")?;
     let number = |range: std::ops::Range<usize>| {
@@ -132,7 +135,8 @@ fn seconds(value: &Value<'_>) -> Option<i64> {
     (digits.len() == rest + 10).then(|| PrimitiveDateTime::new(date, time).assume_utc().unix_timestamp())
 }
 
-/// The last common name of a subject, in any character set. An unreadable one is an error, because falling back to an earlier common name could authenticate another user.
+/// The last common name of a subject, in any character set. An unreadable one is an error, because falling
+/// back to an earlier common name could authenticate another user.
 fn common_name(subject: &[u8]) -> Result<String, String> {
     let mut last = String::new();
     for (tag, set) in der::inside(subject).ok_or(MALFORMED)? {

@@ -20,8 +20,8 @@ use crate::revocation::RevocationList;
 use crate::verify::{RefusalSlot, Rules, ServerVerifier};
 use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 
-/// Makes TLS connections to servers. Clones share their state. The default client has no certificate and trusts the
-/// system's CAs.
+/// Makes TLS connections to servers. Clones share their state. The default client has no certificate and
+/// trusts the system's CAs.
 #[derive(Clone)]
 pub struct Client {
     number: u64,
@@ -64,7 +64,8 @@ impl Client {
         Ok(Client { credentials: client.credentials.loaded()?, ..client })
     }
 
-    /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be pipes.
+    /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be
+    /// pipes.
     pub fn speaking(&self, protocols: &'static [&'static str]) -> Client {
         Client { number: next_number(), protocols, ..self.clone() }
     }
@@ -79,7 +80,8 @@ impl Client {
         Client { number: next_number(), gate: Some(gate), ..self }
     }
 
-    /// Puts a new connection behind this client's gate, if it has one. Call it before the handshake, and also for connections without TLS.
+    /// Puts a new connection behind this client's gate, if it has one. Call it before the handshake, and also
+    /// for connections without TLS.
     pub fn adopt(&self, socket: Socket) -> Socket {
         Gate::wrap(self.gate.as_ref(), socket)
     }

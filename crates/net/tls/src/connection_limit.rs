@@ -9,8 +9,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The shortest time between two warnings that connections wait.
 const WARN_AGAIN: Duration = Duration::from_secs(60);
 
-/// The most connections that may be open at a time. Clones share the limit, so that it holds for several listeners
-/// together. Further connections wait in the system's backlog until others close.
+/// The most connections that may be open at a time. Clones share the limit, so that it holds for several
+/// listeners together. Further connections wait in the system's backlog until others close.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     shared: Arc<Semaphore>,

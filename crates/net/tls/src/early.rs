@@ -1,6 +1,9 @@
 //! Connections that arrive before a member has reached its cluster.
 //!
-//! A gRPC client sends calls to every endpoint that completes a handshake, so its handshake must wait until the member can serve. Probes, browsers and Cairn's own commands are served at once. This module distinguishes them by the ALPN protocols in the ClientHello, which it only peeks at. The crate `transport` does the same for the handshake of HTTP/2.
+//! A gRPC client sends calls to every endpoint that completes a handshake, so its handshake must wait until
+//! the member can serve. Probes, browsers and Cairn's own commands are served at once. This module
+//! distinguishes them by the ALPN protocols in the ClientHello, which it only peeks at. The crate `transport`
+//! does the same for the handshake of HTTP/2.
 
 use std::io;
 use std::time::Duration;
@@ -14,8 +17,8 @@ use crate::{Acceptor, Socket};
 /// The protocols that Cairn's commands offer. No server chooses the second one, which only marks the command.
 pub const COMMAND_PROTOCOLS: [&str; 2] = ["h2", "/cairn-command"];
 
-/// Marks a command of Cairn in HTTP/2, as the value of `SETTINGS_MAX_HEADER_LIST_SIZE`. The settings are all that
-/// a client sends before the server's greeting, and hyper cannot send a setting of another kind.
+/// Marks a command of Cairn in HTTP/2, as the value of `SETTINGS_MAX_HEADER_LIST_SIZE`. The settings are all
+/// that a client sends before the server's greeting, and hyper cannot send a setting of another kind.
 pub const COMMAND_HEADER_LIST_SIZE: u32 = 0xCA12;
 
 /// How often a connection is checked for more bytes, and for its end.
@@ -32,14 +35,16 @@ pub(crate) struct Hello<'a> {
 }
 
 impl Hello<'_> {
-    /// The ClientHello in the first bytes of a connection. `None` unless they begin with the header of a handshake record.
+    /// The ClientHello in the first bytes of a connection. `None` unless they begin with the header of a
+    /// handshake record.
     pub(crate) fn of(head: &[u8]) -> Option<Hello<'_>> {
         let [HANDSHAKE_RECORD, _, _, high, low, bytes @ ..] = head else { return None };
         let length = usize::from(u16::from_be_bytes([*high, *low]));
         Some(Hello { bytes, is_whole: bytes.len() >= length || head.len() == HEAD })
     }
 
-    /// Whether the client offers this ALPN protocol. It searches for the length-prefixed name instead of parsing the extensions.
+    /// Whether the client offers this ALPN protocol. It searches for the length-prefixed name instead of
+    /// parsing the extensions.
     pub(crate) fn offers(&self, protocol: &str) -> bool {
         let is_entry =
             |entry: &[u8]| usize::from(entry[0]) == protocol.len() && &entry[1..] == protocol.as_bytes();

@@ -82,7 +82,9 @@ impl CertificateFiles {
         own.chain(trusted).flatten().collect()
     }
 
-    /// Whether the expiry of a CA in a bundle matters. It does not if the bundle has a renewal with the same key. Nor does it if the CA has expired, the bundle has a valid CA, and the expired one has not signed this side's own chain.
+    /// Whether the expiry of a CA in a bundle matters. It does not if the bundle has a renewal with the same
+    /// key. Nor does it if the CA has expired, the bundle has a valid CA, and the expired one has not signed
+    /// this side's own chain.
     fn is_needed(&self, ca: &Certificate, bundle: &[Certificate], now: i64) -> bool {
         let is_renewed = bundle.iter().any(|other| other.is_same_as(ca) && other.not_after > ca.not_after);
         let is_left_over = ca.not_after < now && bundle.iter().any(|other| other.not_after >= now);

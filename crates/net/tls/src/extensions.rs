@@ -146,8 +146,8 @@ impl Extensions {
                 self.constraints = Some(constraints);
                 return Ok(is_understood);
             }
-            // Policies, their mappings and constraints, revocation lists, and key identifiers. They are not used, and as
-            // in Go they may be marked critical nevertheless.
+            // Policies, their mappings and constraints, revocation lists, and key identifiers. They are not
+            // used, and as in Go they may be marked critical nevertheless.
             "2.5.29.32" | "2.5.29.33" | "2.5.29.36" | "2.5.29.54" | "2.5.29.31" | "2.5.29.35"
             | "2.5.29.14" => {}
             _ => return Ok(false),

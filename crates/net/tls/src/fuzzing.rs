@@ -1,6 +1,8 @@
-//! Reads any bytes as certificates and revocation lists, for the fuzz target and for the test that replays its corpus.
+//! Reads any bytes as certificates and revocation lists, for the fuzz target and for the test that replays
+//! its corpus.
 //!
-//! The results are compared with those of `rustls-webpki`. The two parsers accept different inputs, but must agree on the meaning of what both accept.
+//! The results are compared with those of `rustls-webpki`. The two parsers accept different inputs, but must
+//! agree on the meaning of what both accept.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -32,7 +34,8 @@ pub fn certificate(input: &[u8]) {
     }
 }
 
-/// Checks that no two encodings of an object identifier have the same text, since the product compares identifiers as text.
+/// Checks that no two encodings of an object identifier have the same text, since the product compares
+/// identifiers as text.
 fn check_identifiers(der: &[u8]) {
     let values = (0..der.len()).filter(|at| der[*at] == OBJECT).filter_map(|at| der::take(&mut &der[at..]));
     for value in values {
@@ -78,7 +81,8 @@ fn compare_fields(ours: &Certificate, theirs: &EndEntityCert<'_>) {
     }
 }
 
-/// Compares the validity period, the CA flag and the key usages with webpki's. webpki checks these before it searches for an issuer, so its errors reveal them.
+/// Compares the validity period, the CA flag and the key usages with webpki's. webpki checks these before it
+/// searches for an issuer, so its errors reveal them.
 fn compare_validity(ours: &Certificate, theirs: &EndEntityCert<'_>) {
     for now in [ours.not_before - 1, ours.not_before, ours.not_after, ours.not_after + 1] {
         let Ok(seconds) = u64::try_from(now) else { continue };

@@ -1,4 +1,5 @@
-//! A switch that stalls or breaks a set of connections. `cairn dev` pauses, partitions and kills members with it.
+//! A switch that stalls or breaks a set of connections. `cairn dev` pauses, partitions and kills members with
+//! it.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
@@ -41,7 +42,8 @@ enum Direction {
 }
 
 impl Gate {
-    /// Changes all connections. When this returns, no read or write is in progress under the previous setting.
+    /// Changes all connections. When this returns, no read or write is in progress under the previous
+    /// setting.
     pub fn set(&self, traffic: Traffic) {
         let wakers = {
             let mut state = self.lock();
@@ -89,7 +91,8 @@ impl Gated {
             Poll::Pending => state.wakers.insert((self.number, direction), context.waker().clone()),
             Poll::Ready(_) => None,
         };
-        // Unlock before dropping the waker: that can drop a task with its connections, whose `Drop` locks the state.
+        // Unlock before dropping the waker: that can drop a task with its connections, whose `Drop` locks the
+        // state.
         drop(state);
         drop(replaced);
         result

@@ -55,7 +55,9 @@ pub struct Signer<'a> {
 }
 
 impl Signer<'_> {
-    /// Creates `NAME.crt` and `NAME.key` in `dir`, and the CA if it does not exist yet. Returns the new files. An existing file is an error unless `replace` is set, and a CA is never replaced. `record` is called with the certificate before that is written.
+    /// Creates `NAME.crt` and `NAME.key` in `dir`, and the CA if it does not exist yet. Returns the new
+    /// files. An existing file is an error unless `replace` is set, and a CA is never replaced. `record` is
+    /// called with the certificate before that is written.
     ///
     /// # Errors
     /// A name is invalid or reserved, or a file cannot be written.
@@ -68,7 +70,8 @@ impl Signer<'_> {
         record: impl FnOnce(Issued) -> Result<(), Error>,
     ) -> Result<Vec<PathBuf>, Error> {
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
-        // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore case.
+        // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore
+        // case.
         let cas = [Holder::Server(&[]), Holder::Peer(&[])].map(|holder| holder.ca_names().0);
         if cas.iter().any(|ca| ca.eq_ignore_ascii_case(name)) {
             let message = "this name is reserved for the CA, which is created with the first certificate: choose another name";
@@ -85,7 +88,8 @@ impl Signer<'_> {
         let mut params = CertificateParams::new(hosts).map_err(wrong)?;
         params.distinguished_name = match common_name {
             Some(user) => named(DnType::CommonName, user),
-            // A member gets no common name: it also presents its certificate as a client, and would then authenticate as that user.
+            // A member gets no common name: it also presents its certificate as a client, and would then
+            // authenticate as that user.
             None => named(DnType::OrganizationName, "Cairn"),
         };
         set_validity(&mut params, Duration::days(self.days.into()));
@@ -107,7 +111,8 @@ impl Signer<'_> {
     }
 }
 
-/// Creates a revocation list that is signed by the CA of `holder`, from serial numbers and the times of their revocation. The list never expires, and is in DER, since etcd reads nothing else.
+/// Creates a revocation list that is signed by the CA of `holder`, from serial numbers and the times of their
+/// revocation. The list never expires, and is in DER, since etcd reads nothing else.
 ///
 /// # Errors
 /// The CA cannot be read.
@@ -181,7 +186,8 @@ fn set_validity(params: &mut CertificateParams, length: Duration) {
     params.not_after = now + length;
 }
 
-/// Writes a new file with this mode. With `replace`, the old file is unlinked instead of overwritten, so a process that has it open can still read it.
+/// Writes a new file with this mode. With `replace`, the old file is unlinked instead of overwritten, so a
+/// process that has it open can still read it.
 fn write(path: &Path, pem: &str, mode: u32, replace: bool) -> Result<(), Error> {
     let written = || {
         if replace && path.exists() {

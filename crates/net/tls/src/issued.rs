@@ -1,4 +1,5 @@
-//! A public view of certificates and serial numbers, with which `cairn cert` keeps its record of what it has issued and revoked.
+//! A public view of certificates and serial numbers, with which `cairn cert` keeps its record of what it has
+//! issued and revoked.
 
 use std::fmt;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Makes and verifies the signatures of TLS handshakes, by mapping TLS's signature schemes to the crate `signing`.
+//! Makes and verifies the signatures of TLS handshakes, by mapping TLS's signature schemes to the crate
+//! `signing`.
 
 use std::sync::Arc;
 
@@ -6,7 +7,9 @@ use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 use signing::{Algorithm, Hash, Kind, PrivateKey, PublicKey};
 
-/// The signature schemes in order of preference. Each ECDSA scheme has the curve that it requires in TLS 1.3. In TLS 1.2 it works with any curve. P-521 comes after the other curves, since a Go peer chooses the first scheme in TLS 1.2, whatever its curve.
+/// The signature schemes in order of preference. Each ECDSA scheme has the curve that it requires in TLS 1.3.
+/// In TLS 1.2 it works with any curve. P-521 comes after the other curves, since a Go peer chooses the first
+/// scheme in TLS 1.2, whatever its curve.
 pub(crate) const SCHEMES: [(SignatureScheme, Algorithm, Option<Kind>); 10] = [
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384), Some(Kind::P384)),
     (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256), Some(Kind::P256)),
@@ -20,7 +23,8 @@ pub(crate) const SCHEMES: [(SignatureScheme, Algorithm, Option<Kind>); 10] = [
     (SignatureScheme::RSA_PKCS1_SHA256, Algorithm::RsaPkcs1(Hash::Sha256), None),
 ];
 
-/// Whether `signature` is a valid handshake signature by `key`. TLS 1.3 forbids PKCS #1 v1.5, and a scheme of another curve than the key's.
+/// Whether `signature` is a valid handshake signature by `key`. TLS 1.3 forbids PKCS #1 v1.5, and a scheme of
+/// another curve than the key's.
 pub(crate) fn has_signed(
     key: &PublicKey,
     scheme: SignatureScheme,

@@ -1,7 +1,8 @@
 //! The key exchanges. The first is the hybrid post-quantum X25519MLKEM768, which Go, and so etcd, prefers.
 //!
-//! rustls has it only with aws-lc, which needs more than a C compiler on some platforms. Here ML-KEM comes from the `ml-kem`
-//! crate and X25519 from ring. Each share and the secret are the ML-KEM part followed by the X25519 part.
+//! rustls has it only with aws-lc, which needs more than a C compiler on some platforms. Here ML-KEM comes
+//! from the `ml-kem` crate and X25519 from ring. Each share and the secret are the ML-KEM part followed by
+//! the X25519 part.
 
 use ml_kem::ml_kem_768::{Ciphertext, DecapsulationKey, EncapsulationKey};
 use ml_kem::{B32, Decapsulate as _, KeyExport as _, Seed, TryKeyInit as _};
@@ -17,7 +18,9 @@ const INVALID: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare);
 /// The supported key exchange groups, in Go's order of preference.
 pub(crate) static GROUPS: [&dyn SupportedKxGroup; 4] = [&X25519MlKem768, X25519, SECP256R1, SECP384R1];
 
-/// The groups that the server enables for a client that has `offered` these: the post-quantum hybrid, and the one curve that the client prefers. Given several curves, rustls would choose P-384, which is slower and costs most clients another round trip.
+/// The groups that the server enables for a client that has `offered` these: the post-quantum hybrid, and the
+/// one curve that the client prefers. Given several curves, rustls would choose P-384, which is slower and
+/// costs most clients another round trip.
 pub(crate) fn for_client(offered: &[NamedGroup]) -> Vec<&'static dyn SupportedKxGroup> {
     let [hybrid, curves @ ..] = GROUPS;
     let preferred = offered.iter().find_map(|name| curves.into_iter().find(|curve| curve.name() == *name));
@@ -43,7 +46,8 @@ impl SupportedKxGroup for X25519MlKem768 {
         let (key, classical) = share.split_last_chunk::<X25519_BYTES>().ok_or(INVALID)?;
         let key = EncapsulationKey::new_from_slice(key).map_err(|_| INVALID)?;
         let classical = X25519.start_and_complete(classical)?;
-        // `ml-kem`'s randomized method needs a generator that cannot fail. Passing it checked random bytes is equivalent.
+        // `ml-kem`'s randomized method needs a generator that cannot fail. Passing it checked random bytes is
+        // equivalent.
         let mut message = B32::default();
         random(&mut message)?;
         let (ciphertext, secret) = key.encapsulate_deterministic(&message);
@@ -85,7 +89,8 @@ impl ActiveKeyExchange for Started {
         Ok([&secret[..], self.classical.complete(classical)?.secret_bytes()].concat().into())
     }
 
-    /// The X25519 part is also offered by itself, which saves a round trip with a server that lacks the hybrid.
+    /// The X25519 part is also offered by itself, which saves a round trip with a server that lacks the
+    /// hybrid.
     fn hybrid_component(&self) -> Option<(NamedGroup, &[u8])> {
         Some((self.classical.group(), self.classical.pub_key()))
     }

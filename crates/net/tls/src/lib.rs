@@ -1,18 +1,22 @@
 //! TLS for clients and for peers, on TCP and on Unix sockets.
 //!
-//! [`Settings`] hold one family of etcd's flags (`--cert-file` and so on, or `--peer-cert-file` and so on). A [`Server`] does
-//! the handshake on accepted connections, a [`Client`] on outgoing ones. A *pair* is a certificate with its private key. Both read their files again when these have changed, so
-//! a certificate can be renewed without a restart.
+//! [`Settings`] hold one family of etcd's flags (`--cert-file` and so on, or `--peer-cert-file` and so on). A
+//! [`Server`] does the handshake on accepted connections, a [`Client`] on outgoing ones. A *pair* is a
+//! certificate with its private key. Both read their files again when these have changed, so a certificate
+//! can be renewed without a restart.
 //!
 //! | side | checks |
 //! |---|---|
 //! | server | its own pair; a client's certificate against the CAs, the allowed names, the remote address (peers only) and the revocation list |
 //! | client | its own pair; a server's certificate against the CAs, the name in the URL, the allowed names and the revocation list |
 //!
-//! A server resumes sessions, and checks their certificates like those of any connection (`tickets`). Open connections are closed when their
-//! certificate is revoked (`revocation`).
+//! A server resumes sessions, and checks their certificates like those of any connection (`tickets`). Open
+//! connections are closed when their certificate is revoked (`revocation`).
 //!
-//! As in etcd 3.7, the versions are TLS 1.2 and 1.3. Certificates, keys and files that work with etcd work here: the rules are Go's, and slightly more lenient. So `rustls-webpki` does not verify them. It refuses certificates of version 1, and a CA's own certificate used by a server or a client, and existing clusters have both.
+//! As in etcd 3.7, the versions are TLS 1.2 and 1.3. Certificates, keys and files that work with etcd work
+//! here: the rules are Go's, and slightly more lenient. So `rustls-webpki` does not verify them. It refuses
+//! certificates of version 1, and a CA's own certificate used by a server or a client, and existing clusters
+//! have both.
 //!
 //! | module | contents |
 //! |---|---|
@@ -40,10 +44,11 @@
 //! | `self_signed` | `--auto-tls` |
 //! | `issue`, `issued` | `cairn cert` and `cairn init` |
 //!
-//! TCP, Unix sockets and TLS over either are one type, [`Stream`], so HTTP is compiled once. A client's handshake runs on the
-//! thread that will serve it, a peer's on the peers' thread, for ten seconds at most. The parsed certificate files are reused
-//! until one of them has another inode, length or time, which is checked at each handshake. Revocation lists are sets of serial
-//! numbers, as in etcd: their signatures are not checked.
+//! TCP, Unix sockets and TLS over either are one type, [`Stream`], so HTTP is compiled once. A client's
+//! handshake runs on the thread that will serve it, a peer's on the peers' thread, for ten seconds at most.
+//! The parsed certificate files are reused until one of them has another inode, length or time, which is
+//! checked at each handshake. Revocation lists are sets of serial numbers, as in etcd: their signatures are
+//! not checked.
 
 mod address;
 mod certificate;

@@ -1,6 +1,7 @@
 //! Listening TCP and Unix sockets.
 //!
-//! A [`Listener`] is bound, but belongs to no runtime. [`Listener::listen`] turns it into a [`Listening`], which accepts [`Incoming`] connections.
+//! A [`Listener`] is bound, but belongs to no runtime. [`Listener::listen`] turns it into a [`Listening`],
+//! which accepts [`Incoming`] connections.
 
 mod not_ready_handler;
 
@@ -21,8 +22,8 @@ use self::not_ready_handler::NotReadyHandler;
 use crate::connection_limit::Permit;
 use crate::{Acceptor, ConnectionLimit, Gate, Socket};
 
-/// The idle time before TCP's first keep-alive probe, and the time between two probes (etcd's figures). So a connection to a
-/// machine that has vanished is closed after some minutes.
+/// The idle time before TCP's first keep-alive probe, and the time between two probes (etcd's figures). So a
+/// connection to a machine that has vanished is closed after some minutes.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// The delays after a failed accept, as in Go.
@@ -64,8 +65,8 @@ impl Listener {
         Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None, not_ready_handler: None }
     }
 
-    /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this is dropped. The
-    /// file has the permissions of any new file, and they decide who may connect.
+    /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this
+    /// is dropped. The file has the permissions of any new file, and they decide who may connect.
     ///
     /// # Errors
     /// Another process listens there, another file is there, or the socket cannot be created.
@@ -98,7 +99,8 @@ impl Listener {
         Listener { gate: Some(gate), ..self }
     }
 
-    /// Until [`Listener::listen`] is called, responds to probes, and to Cairn's [`INQUIRY`] for why the process does not serve, with `reason`. The connections of other clients wait.
+    /// Until [`Listener::listen`] is called, responds to probes, and to Cairn's [`INQUIRY`] for why the
+    /// process does not serve, with `reason`. The connections of other clients wait.
     ///
     /// # Errors
     /// There are too many open files or threads.
@@ -117,7 +119,8 @@ impl Listener {
         Ok(Listener { not_ready_handler: Some(NotReadyHandler::open(second, reason)?), ..self })
     }
 
-    /// A second handle of the socket, with which another server can use the port until this listener starts. `None` for a Unix socket.
+    /// A second handle of the socket, with which another server can use the port until this listener starts.
+    /// `None` for a Unix socket.
     ///
     /// # Errors
     /// There are too many open files.
@@ -177,7 +180,8 @@ enum AsyncBound {
 }
 
 impl Listening {
-    /// Accepts connections until `stopping` completes, and passes each to `take`. Failures are logged and retried with backoff.
+    /// Accepts connections until `stopping` completes, and passes each to `take`. Failures are logged and
+    /// retried with backoff.
     pub async fn accept_each(self, stopping: impl Future<Output = ()>, mut take: impl FnMut(Incoming)) {
         let mut stopping = std::pin::pin!(stopping);
         let mut backoff = ACCEPT_BACKOFF;
@@ -223,7 +227,8 @@ impl Listening {
     }
 }
 
-/// An accepted connection that belongs to no runtime yet, so that it can move to the thread that will serve it.
+/// An accepted connection that belongs to no runtime yet, so that it can move to the thread that will serve
+/// it.
 pub struct Incoming {
     stream: StdStream,
     acceptor: Acceptor,

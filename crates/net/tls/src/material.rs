@@ -80,11 +80,14 @@ pub fn common_names(file: &Path) -> Result<Vec<String>, Error> {
     Ok(names.filter(|name| !name.is_empty()).collect())
 }
 
-/// Loads a certificate with its chain and its key. Also returns the reason if signing with that key is unsafe. If the files have several keys or certificates, the first key that matches a certificate is used, and that certificate moves to the front of the chain.
+/// Loads a certificate with its chain and its key. Also returns the reason if signing with that key is
+/// unsafe. If the files have several keys or certificates, the first key that matches a certificate is used,
+/// and that certificate moves to the front of the chain.
 pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option<String>), Error> {
     let mut chain = Vec::new();
     for (place, certificate) in certificates(cert)?.into_iter().enumerate() {
-        // An unreadable certificate is an error and is not skipped, because most clients reject an incomplete chain.
+        // An unreadable certificate is an error and is not skipped, because most clients reject an incomplete
+        // chain.
         let unreadable = |why| {
             Error::content(cert, format!("certificate {} in the file cannot be parsed: {why}", place + 1))
         };
@@ -136,7 +139,8 @@ pub(crate) fn trusted_cas(file: Option<&Path>) -> Result<Trust, Error> {
     }
 }
 
-/// The system's CAs, found as Go finds them: those of the first bundle file that has any, and those of all folders.
+/// The system's CAs, found as Go finds them: those of the first bundle file that has any, and those of all
+/// folders.
 fn system_roots() -> Vec<Certificate> {
     let named = std::env::var_os("SSL_CERT_FILE");
     let files = named.iter().map(Path::new).chain(SYSTEM_ROOTS.map(Path::new));
@@ -150,7 +154,8 @@ fn system_roots() -> Vec<Certificate> {
     roots
 }
 
-/// Adds the CAs of all files in a folder, without duplicates. Most folders have each CA twice: in its own file, and in a bundle.
+/// Adds the CAs of all files in a folder, without duplicates. Most folders have each CA twice: in its own
+/// file, and in a bundle.
 fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
     let mut known: HashSet<Vec<u8>> = roots.iter().map(|root| root.der.to_vec()).collect();
     // Skip symbolic links within the folder, which are only further names for its files.

@@ -1,4 +1,5 @@
-//! The subject alternative names of a certificate, and the name constraints with which a CA restricts the certificates below it.
+//! The subject alternative names of a certificate, and the name constraints with which a CA restricts the
+//! certificates below it.
 
 use std::net::IpAddr;
 
@@ -54,7 +55,8 @@ impl Names {
             && self.uris.is_empty()
     }
 
-    /// Whether the certificate is valid for `host`: a name, or an address with or without brackets. As in Go, the common name does not count.
+    /// Whether the certificate is valid for `host`: a name, or an address with or without brackets. As in Go,
+    /// the common name does not count.
     pub(crate) fn contain(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
@@ -160,7 +162,8 @@ enum Name<'a> {
 }
 
 impl Name<'_> {
-    /// Whether the name is in a subtree; `None` if the subtree is for another kind of name. `is_excluding` marks an excluded subtree, in which an invalid or possibly matching name counts as included.
+    /// Whether the name is in a subtree; `None` if the subtree is for another kind of name. `is_excluding`
+    /// marks an excluded subtree, in which an invalid or possibly matching name counts as included.
     fn is_in(&self, tree: &Subtree, is_excluding: bool) -> Option<bool> {
         match (self, tree) {
             (Name::Host(name), Subtree::Host(tree)) => {
@@ -204,7 +207,8 @@ impl Name<'_> {
     }
 }
 
-/// Whether a host is the domain of a constraint, or below it. If the constraint begins with a dot, only below.
+/// Whether a host is the domain of a constraint, or below it. If the constraint begins with a dot, only
+/// below.
 fn is_below(host: &str, tree: &str) -> bool {
     let host = host.to_ascii_lowercase();
     let tree = tree.to_ascii_lowercase();

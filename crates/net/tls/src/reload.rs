@@ -1,6 +1,7 @@
 //! Caches what was read from files until one of them changes.
 //!
-//! A file system can hang, so each cached value has a thread that checks its files. While that thread is stuck, the last value stays in use.
+//! A file system can hang, so each cached value has a thread that checks its files. While that thread is
+//! stuck, the last value stays in use.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,16 +14,18 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 
-/// How long callers wait for a check of the files, counted from its start. After that, the file system counts as hanging.
+/// How long callers wait for a check of the files, counted from its start. After that, the file system counts
+/// as hanging.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What identifies a version of a file: its inode, its length, and the times of the last change of its contents and of its
-/// inode.
+/// What identifies a version of a file: its inode, its length, and the times of the last change of its
+/// contents and of its inode.
 type Stamp = (u64, u64, (i64, i64), (i64, i64));
 
 type Read<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-/// The channel that requests a check from the thread. The thread drops each request's sender after a check that began later, which wakes the requester.
+/// The channel that requests a check from the thread. The thread drops each request's sender after a check
+/// that began later, which wakes the requester.
 type Requests = mpsc::Sender<oneshot::Sender<()>>;
 
 /// A value that is made from files.
@@ -64,7 +67,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Arc::new(Reloading { files, read: Box::new(read), state: Mutex::new(state) })
     }
 
-    /// Reads the files now, on the calling thread, so that there is a value even if they become invalid before the first check.
+    /// Reads the files now, on the calling thread, so that there is a value even if they become invalid
+    /// before the first check.
     pub(crate) fn loaded(self: Arc<Self>) -> Result<Arc<Self>, Error> {
         let stamps = self.stamps();
         let good = (self.read)()?;
@@ -73,7 +77,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Ok(self)
     }
 
-    /// Begins to read the files in the background. [`Self::reload`] then waits for this first read only up to [`CHECK_TIMEOUT`], and not indefinitely.
+    /// Begins to read the files in the background. [`Self::reload`] then waits for this first read only up to
+    /// [`CHECK_TIMEOUT`], and not indefinitely.
     pub(crate) fn loading(self: Arc<Self>) -> Arc<Self> {
         self.state.lock().stamps = Some(Vec::new());
         self.request_check();
@@ -99,7 +104,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         }
     }
 
-    /// The last value that could be read, even if the last check has failed. During a renewal, some files may be new and others not yet.
+    /// The last value that could be read, even if the last check has failed. During a renewal, some files may
+    /// be new and others not yet.
     ///
     /// # Errors
     /// The files could never be read.
@@ -115,7 +121,9 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         }
     }
 
-    /// Requests a check of the files. Returns how long to wait, and a receiver that completes after the check. `None` if there is nothing to wait for: the file system hangs, or the check has run on this thread.
+    /// Requests a check of the files. Returns how long to wait, and a receiver that completes after the
+    /// check. `None` if there is nothing to wait for: the file system hangs, or the check has run on this
+    /// thread.
     pub(crate) fn request_check(self: &Arc<Self>) -> Option<(Duration, oneshot::Receiver<()>)> {
         let (request, checked) = oneshot::channel();
         let limit = {
@@ -156,7 +164,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         // The stamps are taken before reading, so that the next check notices a change during the read.
         let stamps = Some(MutexGuard::unlocked(&mut state, || self.stamps()));
         let is_same = state.stamps == stamps;
-        // Retry an I/O error even if the files are unchanged, since its cause, such as too many open files, can be temporary.
+        // Retry an I/O error even if the files are unchanged, since its cause, such as too many open files,
+        // can be temporary.
         if !is_same || matches!(state.failure.as_deref(), Some(Error::File { .. })) {
             match MutexGuard::unlocked(&mut state, &self.read) {
                 Ok(value) => {

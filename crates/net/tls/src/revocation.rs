@@ -1,7 +1,7 @@
 //! Closes open connections whose certificate is revoked.
 //!
-//! Each list has a thread that compares it with its connections. A revoked [`crate::Stream`] fails every read and write, whichever
-//! side has opened it and whichever task owns it by now.
+//! Each list has a thread that compares it with its connections. A revoked [`crate::Stream`] fails every read
+//! and write, whichever side has opened it and whichever task owns it by now.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,8 @@ use crate::reload::Reloading;
 use crate::trust::Refusal;
 use crate::{Error, Settings, Socket};
 
-/// The interval of a list's thread. Each round requests a check of the file, and the next round acts on the result.
+/// The interval of a list's thread. Each round requests a check of the file, and the next round acts on the
+/// result.
 const ROUND: Duration = Duration::from_secs(1);
 
 /// A revocation list, and the open connections that are checked against it.
@@ -29,7 +30,8 @@ pub(crate) struct RevocationList {
 }
 
 impl RevocationList {
-    /// The revocation list of `settings`, with its thread started. As in etcd, a list applies only where client certificates are required.
+    /// The revocation list of `settings`, with its thread started. As in etcd, a list applies only where
+    /// client certificates are required.
     pub(crate) fn of(settings: &Settings) -> Result<Option<Arc<RevocationList>>, Error> {
         let Some(path) = settings.crl_file.clone().filter(|_| settings.requires_client_cert()) else {
             return Ok(None);
@@ -58,7 +60,8 @@ impl RevocationList {
         connection
     }
 
-    /// Closes the connections with a revoked certificate. While the file is unreadable or hangs, the last good list applies.
+    /// Closes the connections with a revoked certificate. While the file is unreadable or hangs, the last
+    /// good list applies.
     fn enforce(&self) {
         self.file.request_check();
         let Ok(revoked) = self.file.now_or_before() else { return };
@@ -85,7 +88,8 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Fails if the connection's certificate is revoked. Otherwise registers `task` to be woken by a later revocation.
+    /// Fails if the connection's certificate is revoked. Otherwise registers `task` to be woken by a later
+    /// revocation.
     pub(crate) fn check(&self, half: Half, task: &Waker) -> io::Result<()> {
         self.tasks[half as usize].register(task);
         match self.reason.get() {
@@ -94,7 +98,8 @@ impl Revocation {
         }
     }
 
-    /// If a certificate of this connection is in `revoked`, makes its reads and writes fail, and returns true.
+    /// If a certificate of this connection is in `revoked`, makes its reads and writes fail, and returns
+    /// true.
     fn close_if_revoked(&self, revoked: &Revoked) -> bool {
         let Some(serial) = self.serials.iter().find(|serial| revoked.has(serial)) else { return false };
         let error = self.reason.get_or_init(|| Refusal::Revoked(serial.clone()).to_string());

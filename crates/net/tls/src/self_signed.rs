@@ -17,7 +17,8 @@ use crate::{Error, Settings};
 /// A year as in etcd: 365 days.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Settings with a certificate and a key in `dir`. If they do not exist, they are created for `hosts` and valid for `years`.
+/// Settings with a certificate and a key in `dir`. If they do not exist, they are created for `hosts` and
+/// valid for `years`.
 ///
 /// # Errors
 /// The files cannot be created.

@@ -54,7 +54,8 @@ enum Early {
 struct Inner {
     credentials: Arc<Reloading<Credentials>>,
     revoked: Option<Arc<RevocationList>>,
-    /// The pair of `--client-cert-file`. A server does not present it, but a restart needs it, so its errors are reported too.
+    /// The pair of `--client-cert-file`. A server does not present it, but a restart needs it, so its errors
+    /// are reported too.
     client_pair: Option<Arc<Reloading<()>>>,
     check_addresses: bool,
 }
@@ -118,7 +119,8 @@ impl Server {
         Ok(Server(Arc::new(Inner { credentials, revoked, client_pair, check_addresses }), None))
     }
 
-    /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system that hangs.
+    /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system
+    /// that hangs.
     pub async fn reload(&self) {
         let Inner { credentials, revoked, client_pair, .. } = &*self.0;
         let list = OptionFuture::from(revoked.as_ref().map(|list| list.file.reload()));
@@ -165,9 +167,12 @@ impl Server {
         Some(file.failure().unwrap_or_else(|| error.to_string()))
     }
 
-    /// Whether the certificate of a connection to this peer port proves that the caller is a peer. `None` without a certificate.
+    /// Whether the certificate of a connection to this peer port proves that the caller is a peer. `None`
+    /// without a certificate.
     ///
-    /// `clients` is the server of the client port. If that trusts the certificate too, the certificate could be a client's. It then proves a peer only if it is valid for servers and names a host, or if this port has an allow list.
+    /// `clients` is the server of the client port. If that trusts the certificate too, the certificate could
+    /// be a client's. It then proves a peer only if it is valid for servers and names a host, or if this port
+    /// has an allow list.
     pub fn proves_peer(&self, stream: &Stream, clients: Option<&Server>) -> Option<bool> {
         let Stream::Tls(stream, _) = stream else { return None };
         self.chain_proves_peer(stream.get_ref().1.peer_certificates()?, clients)
@@ -195,7 +200,8 @@ impl Server {
             .map_err(|why| Rejection { remote, why })
     }
 
-    /// Boxes the future of [`Server::try_accept`], since each crate that awaits an `async fn` compiles it again.
+    /// Boxes the future of [`Server::try_accept`], since each crate that awaits an `async fn` compiles it
+    /// again.
     #[inline(never)]
     fn handshake(&self, socket: Socket, remote: Option<SocketAddr>) -> BoxFuture<'_, Result<Stream, String>> {
         Box::pin(self.try_accept(socket, remote))
@@ -245,9 +251,9 @@ async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
     })
 }
 
-/// Closes a connection after the client had time to read the last message. If unread bytes were left when it is closed, the
-/// system would reset the connection, and the client would lose that message. A client that still sends is still reading, so
-/// the caller must limit the total time.
+/// Closes a connection after the client had time to read the last message. If unread bytes were left when it
+/// is closed, the system would reset the connection, and the client would lose that message. A client that
+/// still sends is still reading, so the caller must limit the total time.
 pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
     const MOST: u64 = 64 * 1024;
     if let Ok(Ok(())) = timeout(CLOSE_TIMEOUT, connection.shutdown()).await {
@@ -349,7 +355,8 @@ impl Acceptor {
         matches!(self.tls, Some(Server(_, None)))
     }
 
-    /// An acceptor that resumes `stream`, whose handshake was done early, instead of doing a new handshake. It must be given another handle of the same socket.
+    /// An acceptor that resumes `stream`, whose handshake was done early, instead of doing a new handshake.
+    /// It must be given another handle of the same socket.
     pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
         match self.tls {
             Some(server) if stream.is_secure() => {
@@ -364,9 +371,11 @@ impl Acceptor {
         self.plain && self.tls.is_none()
     }
 
-    /// Performs the handshake in a task of its own, and passes the connection to `accepted`. Logs a rejection with `message` as the message.
+    /// Performs the handshake in a task of its own, and passes the connection to `accepted`. Logs a rejection
+    /// with `message` as the message.
     ///
-    /// Concurrent handshakes are limited only by the limit of open connections. After a member's restart, thousands of clients may connect at once, and those on a busy machine are silent for seconds.
+    /// Concurrent handshakes are limited only by the limit of open connections. After a member's restart,
+    /// thousands of clients may connect at once, and those on a busy machine are silent for seconds.
     pub fn accept_apart(
         self,
         socket: Socket,

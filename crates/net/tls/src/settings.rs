@@ -1,4 +1,5 @@
-//! The TLS flags of one kind of port: `--cert-file` and its relatives for clients, or `--peer-cert-file` and its relatives for peers.
+//! The TLS flags of one kind of port: `--cert-file` and its relatives for clients, or `--peer-cert-file` and
+//! its relatives for peers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,8 +64,8 @@ impl Versions {
     }
 }
 
-/// The certificates of this side, and the rules for those of the other side. Each field is the flag of its name; the flags for
-/// peers begin with `peer-`.
+/// The certificates of this side, and the rules for those of the other side. Each field is the flag of its
+/// name; the flags for peers begin with `peer-`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// `--cert-file`: the certificate and its chain.
@@ -77,13 +78,15 @@ pub struct Settings {
     pub client_key_file: Option<PathBuf>,
     /// `--trusted-ca-file`: the trusted CAs; by default the system's.
     pub trusted_ca_file: Option<PathBuf>,
-    /// `--client-cert-auth`: whether clients need a certificate. They also need one if there is a `trusted_ca_file`.
+    /// `--client-cert-auth`: whether clients need a certificate. They also need one if there is a
+    /// `trusted_ca_file`.
     pub client_cert_auth: bool,
     /// `--client-crl-file`: the revoked serial numbers.
     pub crl_file: Option<PathBuf>,
     /// `--peer-cert-allowed-cn`: the certificate of the other side must have one of these common names.
     pub allowed_cns: Vec<String>,
-    /// `--client-cert-allowed-hostname`: the certificate of the other side must have one of these names or addresses.
+    /// `--client-cert-allowed-hostname`: the certificate of the other side must have one of these names or
+    /// addresses.
     pub allowed_hostnames: Vec<String>,
     /// Whether a client must connect from an address that its certificate names. Peers must, unless
     /// `--peer-skip-client-san-verification` is given.
@@ -134,7 +137,8 @@ impl Settings {
         Ok(())
     }
 
-    /// The cryptography, with the enabled cipher suites. As in Go, the post-quantum key exchange is preferred.
+    /// The cryptography, with the enabled cipher suites. As in Go, the post-quantum key exchange is
+    /// preferred.
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         #[expect(deprecated, reason = "it lacks the post-quantum key exchange, which is added below")]
         let mut provider = rustls::crypto::ring::default_provider();

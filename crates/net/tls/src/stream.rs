@@ -1,4 +1,5 @@
-//! One type for all connections: a [`Socket`] is TCP or a Unix socket, and a [`Stream`] is a socket with or without TLS.
+//! One type for all connections: a [`Socket`] is TCP or a Unix socket, and a [`Stream`] is a socket with or
+//! without TLS.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -20,7 +21,8 @@ use crate::revocation::{Half, Revocation, RevocationList};
 /// A connection without TLS.
 #[derive(Debug)]
 pub enum Socket {
-    /// A TCP connection. The remote address is stored, because the system forgets it once the connection is reset.
+    /// A TCP connection. The remote address is stored, because the system forgets it once the connection is
+    /// reset.
     Tcp(TcpStream, Option<SocketAddr>, Permit),
     /// A connection over a Unix socket.
     Unix(UnixStream, Permit),
@@ -136,7 +138,8 @@ impl Stream {
         }
     }
 
-    /// Makes the current runtime poll the socket. A pending read or write is not woken, and must be polled again.
+    /// Makes the current runtime poll the socket. A pending read or write is not woken, and must be polled
+    /// again.
     ///
     /// # Errors
     /// No file descriptor is free. The socket then stays with its runtime, and still works.
@@ -147,8 +150,8 @@ impl Stream {
         }
     }
 
-    /// Delays TCP's acknowledgements by up to some 40 ms, so that they leave with the next data. Linux returns to its default
-    /// soon, so call this repeatedly. Other systems are not changed.
+    /// Delays TCP's acknowledgements by up to some 40 ms, so that they leave with the next data. Linux
+    /// returns to its default soon, so call this repeatedly. Other systems are not changed.
     pub fn acknowledge_late(&self) {
         match self {
             Stream::Plain(socket) => socket.acknowledge_late(),
@@ -163,7 +166,8 @@ impl Stream {
         }
     }
 
-    /// The common name in the certificate of the other side, empty if it has none. None without a certificate.
+    /// The common name in the certificate of the other side, empty if it has none. None without a
+    /// certificate.
     pub fn common_name(&self) -> Option<String> {
         let Stream::Tls(stream, _) = self else { return None };
         let (_, session) = stream.get_ref();
@@ -188,7 +192,8 @@ macro_rules! each {
     };
 }
 
-/// Implements `AsyncRead` and `AsyncWrite` for an enum by delegating to its variants, after an optional check.
+/// Implements `AsyncRead` and `AsyncWrite` for an enum by delegating to its variants, after an optional
+/// check.
 macro_rules! forward {
     ($kind:ident { $($case:ident),+ } $(, $check:ident)?) => {
         impl AsyncRead for $kind {

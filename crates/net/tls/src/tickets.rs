@@ -1,6 +1,9 @@
 //! Session tickets, with which a client resumes a session without the signatures of a full handshake.
 //!
-//! rustls does not check a client's certificates when it resumes a session. So each ticket contains the client's chain in front of rustls's own state, and is accepted only if that chain still passes the checks of a full handshake. Otherwise a full handshake follows, which reports the reason. The ticket keys are replaced whenever the server's files change, and are never stored.
+//! rustls does not check a client's certificates when it resumes a session. So each ticket contains the
+//! client's chain in front of rustls's own state, and is accepted only if that chain still passes the checks
+//! of a full handshake. Otherwise a full handshake follows, which reports the reason. The ticket keys are
+//! replaced whenever the server's files change, and are never stored.
 
 use std::sync::Arc;
 

@@ -1,10 +1,11 @@
-//! Decides whether a certificate is trusted, by searching for a chain from it to a trusted CA, with Go's rules.
+//! Decides whether a certificate is trusted, by searching for a chain from it to a trusted CA, with Go's
+//! rules.
 //!
-//! A certificate is trusted if it is one of the trusted ones, or if one of these has signed it, directly or through
-//! intermediate certificates, which may be sent in any order. Every certificate of the chain must be valid now, and all
-//! but the first must be allowed to sign. As in Go, three of the usual rules do not apply: a trusted certificate of version
-//! 1 may be a CA; the certificate of a CA (`CA:TRUE`) may be used by a client or server; and policies are
-//! ignored.
+//! A certificate is trusted if it is one of the trusted ones, or if one of these has signed it, directly or
+//! through intermediate certificates, which may be sent in any order. Every certificate of the chain must be
+//! valid now, and all but the first must be allowed to sign. As in Go, three of the usual rules do not apply:
+//! a trusted certificate of version 1 may be a CA; the certificate of a CA (`CA:TRUE`) may be used by a
+//! client or server; and policies are ignored.
 
 use std::fmt;
 
@@ -16,7 +17,8 @@ use crate::certificate::Certificate;
 use crate::extensions::{CaFlag, Use};
 use crate::names::Names;
 
-/// The most signatures that are verified for one certificate, so that no client can waste CPU time (Go's figure).
+/// The most signatures that are verified for one certificate, so that no client can waste CPU time (Go's
+/// figure).
 const MOST_SIGNATURES: usize = 100;
 
 /// The trusted certificates.
@@ -113,7 +115,8 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Selects the TLS alert for the other side: the one that Go sends, except that a revoked certificate has its own.
+/// Selects the TLS alert for the other side: the one that Go sends, except that a revoked certificate has its
+/// own.
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Error {
         Error::InvalidCertificate(match refusal {

@@ -53,7 +53,9 @@ impl Rules {
         Ok(Rules { trust, names, common_names, hosts, revoked })
     }
 
-    /// Whether a chain that these rules accept proves a peer. It does if these rules have an allow list, if the certificate is valid for servers and names a host, or if the client port's rules (`clients`) would not accept it.
+    /// Whether a chain that these rules accept proves a peer. It does if these rules have an allow list, if
+    /// the certificate is valid for servers and names a host, or if the client port's rules (`clients`) would
+    /// not accept it.
     pub(crate) fn is_for_peers(&self, chain: &[CertificateDer<'_>], clients: Option<&Rules>) -> bool {
         let Some((presented, others)) = chain.split_first() else { return false };
         let is_listed = !self.common_names.is_empty() || !self.hosts.is_empty();

@@ -1,13 +1,18 @@
 //! Replaces `:authority` headers that h2 would refuse.
 //!
-//! gRPC services do not use the header `:authority`, and Go's servers accept any value. Clients of etcd up to 3.5.0 send a
-//! list of endpoints (`#initially=[…]`) or a whole URL, and all clients on a Unix socket its path. h2 refuses a request whose
-//! authority is no host name, and has no setting for that. So the head of each request is scanned before h2 reads it, and
-//! such an authority is overwritten with another of the same length.
+//! gRPC services do not use the header `:authority`, and Go's servers accept any value. Clients of etcd up to
+//! 3.5.0 send a list of endpoints (`#initially=[…]`) or a whole URL, and all clients on a Unix socket its
+//! path. h2 refuses a request whose authority is no host name, and has no setting for that. So the head of
+//! each request is scanned before h2 reads it, and such an authority is overwritten with another of the same
+//! length.
 //!
-//! The replacement has the same length on the wire, so that no other byte moves. It also has the same length after decoding: both sides evict from HPACK's dynamic table by the sizes of its fields (RFC 7541, section 4), and their tables would differ otherwise.
+//! The replacement has the same length on the wire, so that no other byte moves. It also has the same length
+//! after decoding: both sides evict from HPACK's dynamic table by the sizes of its fields (RFC 7541, section
+//! 4), and their tables would differ otherwise.
 //!
-//! An option in h2 would make this module and `huffman` unnecessary. `h2-authority.patch`, beside `src`, adds one to h2 0.4.20 in 35 lines: `server::Builder` gets `ignore_invalid_authority`, which leaves such an authority out of the request.
+//! An option in h2 would make this module and `huffman` unnecessary. `h2-authority.patch`, beside `src`, adds
+//! one to h2 0.4.20 in 35 lines: `server::Builder` gets `ignore_invalid_authority`, which leaves such an
+//! authority out of the request.
 
 use std::io;
 use std::ops::Range;
@@ -42,7 +47,8 @@ pub(crate) struct CorrectedAuthority<T> {
     held: Held,
 }
 
-/// The payload of a HEADERS frame that arrives in pieces. It is buffered, and passed on to h2 once it is complete.
+/// The payload of a HEADERS frame that arrives in pieces. It is buffered, and passed on to h2 once it is
+/// complete.
 #[derive(Default)]
 struct Held {
     bytes: Vec<u8>,
@@ -60,7 +66,8 @@ impl<T> CorrectedAuthority<T> {
 
     /// Corrects the requests in new bytes. Returns how many bytes may be passed on; the rest is held.
     ///
-    /// Each request consumes a unit of tokio's cooperative budget, so that the task yields after some hundred requests. By itself tokio counts only reads, and one read may contain hundreds of requests.
+    /// Each request consumes a unit of tokio's cooperative budget, so that the task yields after some hundred
+    /// requests. By itself tokio counts only reads, and one read may contain hundreds of requests.
     fn received(&mut self, context: &mut Context<'_>, bytes: &mut [u8]) -> usize {
         let mut requests: Vec<(Head, Range<usize>)> = Vec::new();
         let mut small: Vec<Small> = Vec::new();
@@ -175,7 +182,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CorrectedAuthority<T> {
     }
 }
 
-/// Corrects the authority in the payload of a HEADERS frame. A malformed frame is left to h2, which refuses it.
+/// Corrects the authority in the payload of a HEADERS frame. A malformed frame is left to h2, which refuses
+/// it.
 fn correct(flags: u8, payload: &mut [u8]) {
     let padding =
         if flags & PADDED == 0 { 0 } else { payload.first().map_or(0, |length| usize::from(*length)) };
@@ -188,7 +196,9 @@ fn correct(flags: u8, payload: &mut [u8]) {
                 fields[value].copy_from_slice(&other);
             }
         }
-        // Java's clients send an empty authority, as a one-byte reference to the static table. It is replaced by [`EMPTY_VIA`], which moves to the end of the block, because regular headers must follow the pseudo-headers.
+        // Java's clients send an empty authority, as a one-byte reference to the static table. It is replaced
+        // by [`EMPTY_VIA`], which moves to the end of the block, because regular headers must follow the
+        // pseudo-headers.
         Some(AuthorityField::Empty { at }) if flags & END_HEADERS != 0 => {
             fields[at..].rotate_left(1);
             fields[at..].last_mut().into_iter().for_each(|last| *last = EMPTY_VIA);
@@ -197,7 +207,8 @@ fn correct(flags: u8, payload: &mut [u8]) {
     }
 }
 
-/// The replacement for an authority. `None` if the authority is valid, or if no valid one has the same encoded and decoded lengths.
+/// The replacement for an authority. `None` if the authority is valid, or if no valid one has the same
+/// encoded and decoded lengths.
 fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
     if !is_huffman {
         return Authority::try_from(value).is_err().then(|| vec![b'X'; value.len()]);
@@ -206,7 +217,9 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
     if Authority::try_from(text.as_slice()).is_ok() {
         return None;
     }
-    // Build a text with as many characters, and as many encoded bytes. `BY_LENGTH` has valid characters from the longest Huffman code to the shortest. Each position gets the longest code that the remaining spare bits (`more`) allow.
+    // Build a text with as many characters, and as many encoded bytes. `BY_LENGTH` has valid characters from
+    // the longest Huffman code to the shortest. Each position gets the longest code that the remaining spare
+    // bits (`more`) allow.
     const BY_LENGTH: &[u8] = b"~+!Xkba";
     const SHORTEST: usize = huffman::length(b'a');
     let mut more = (8 * value.len()).checked_sub(SHORTEST * text.len())?;
@@ -238,7 +251,8 @@ impl Fields<'_> {
     fn authority(&mut self) -> Option<AuthorityField> {
         loop {
             let at = self.at;
-            // The first bits select the representation: indexed, literal with indexing, table size update, or other literal.
+            // The first bits select the representation: indexed, literal with indexing, table size update, or
+            // other literal.
             let (bits, is_written_out) = match *self.block.get(self.at)? {
                 0x80.. => (7, false),
                 0x40.. => (6, true),

@@ -1,9 +1,11 @@
 //! Gathers small writes to a connection.
 //!
-//! If a socket supports vectored writes, h2 writes each payload of more than 256 bytes separately, so many small responses that are ready together would need a system call each. This layer buffers small writes until the next flush. A large write is sent together with the buffered bytes, without being copied.
+//! If a socket supports vectored writes, h2 writes each payload of more than 256 bytes separately, so many
+//! small responses that are ready together would need a system call each. This layer buffers small writes
+//! until the next flush. A large write is sent together with the buffered bytes, without being copied.
 //!
-//! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. Such a flush is skipped. h2
-//! flushes again when it has no more frames, and whenever its task is polled.
+//! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. Such a flush
+//! is skipped. h2 flushes again when it has no more frames, and whenever its task is polled.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-//! Accepts connections on one thread, serves each in a task on a pool of threads, and closes them when the process stops.
+//! Accepts connections on one thread, serves each in a task on a pool of threads, and closes them when the
+//! process stops.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::{early, http2};
 /// How long the calls of open connections have to complete once the process stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would seem to have stalled.
+/// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would
+/// seem to have stalled.
 const UNSENT_BYTES: u32 = 128 << 10;
 
 /// etcd's log message for a failed handshake.
@@ -93,12 +95,14 @@ pub struct Connections {
     threads: Arc<Threads>,
     http2: Http2,
     counters: TrafficCounters,
-    /// Becomes true when the connections are to be closed. Each connection holds a receiver until it has closed.
+    /// Becomes true when the connections are to be closed. Each connection holds a receiver until it has
+    /// closed.
     closing: watch::Sender<bool>,
 }
 
 impl Connections {
-    /// Creates a server that runs connections on the current runtime. `counters` count the bytes of all connections.
+    /// Creates a server that runs connections on the current runtime. `counters` count the bytes of all
+    /// connections.
     pub fn new(http2: Http2, counters: TrafficCounters) -> Connections {
         Connections { threads: Threads::new(1), http2, counters, closing: watch::Sender::new(false) }
     }
@@ -108,7 +112,8 @@ impl Connections {
         Connections { threads, ..self }
     }
 
-    /// Serves the connections of a queue until the queue closes. Then asks their clients to leave, and waits at most [`CLOSE_TIMEOUT`] for that.
+    /// Serves the connections of a queue until the queue closes. Then asks their clients to leave, and waits
+    /// at most [`CLOSE_TIMEOUT`] for that.
     pub async fn serve<A: RequestHandler>(&self, mut queue: Queue<A>) {
         for key in 0.. {
             let Some(accepted) = queue.0.recv().await else { break };
@@ -120,7 +125,8 @@ impl Connections {
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.closing.closed()).await;
     }
 
-    /// Asks all clients to send no more requests. Over HTTP/2, that GOAWAY precedes whatever their streams send from now on.
+    /// Asks all clients to send no more requests. Over HTTP/2, that GOAWAY precedes whatever their streams
+    /// send from now on.
     pub fn close(&self) {
         self.closing.send_replace(true);
     }
@@ -141,7 +147,8 @@ async fn connect<A: RequestHandler>(
         let failed = |error| tracing::warn!(%error, "failed to set up an accepted connection");
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
         let accept = async {
-            // Until the server is ready, only clients that are not ordinary gRPC clients get a handshake (see `early`).
+            // Until the server is ready, only clients that are not ordinary gRPC clients get a handshake (see
+            // `early`).
             let early = tokio::select! {
                 biased;
                 ended = early::wait_until_ready(&handler, protocols) => ended.ok().map(|()| None)?,
@@ -167,7 +174,8 @@ async fn connect<A: RequestHandler>(
     };
     client.context = handler.connected(&client, stream.certificate_end());
     let client = Arc::new(client);
-    // etcd serves TLS connections on a mixed port with Go's `net/http`, which does not limit pings. So there is no limit here either.
+    // etcd serves TLS connections on a mixed port with Go's `net/http`, which does not limit pings. So there
+    // is no limit here either.
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;
     }
@@ -198,7 +206,8 @@ async fn serve(
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
         let mut socket = socket.into_inner();
-        // False for a Cairn command that is served early, and on a port without gRPC. Neither is ever dismissed.
+        // False for a Cairn command that is served early, and on a port without gRPC. Neither is ever
+        // dismissed.
         let is_client = tokio::select! {
             biased;
             ended = Box::pin(early::wait_until_ready(&handler, protocols)) => ended.map(|()| protocols != Protocols::Http)?,

@@ -21,7 +21,8 @@ pub fn split<B>(request: Request<B>) -> (Request<()>, Option<B>) {
     (Request::from_parts(head, ()), Some(body))
 }
 
-/// Reads and discards a body that no handler has taken, unless the client has sent `Expect` and so waits for permission to send it.
+/// Reads and discards a body that no handler has taken, unless the client has sent `Expect` and so waits for
+/// permission to send it.
 pub async fn drain<B>(request: &Request<()>, body: Option<B>)
 where
     B: Body<Data = Bytes> + Unpin,

@@ -1,6 +1,9 @@
 //! Keeps gRPC clients waiting while the server is not ready for them ([`RequestHandler::takes_clients`]).
 //!
-//! A gRPC client with several endpoints uses each one that has sent its HTTP/2 SETTINGS frame, even if all calls there fail. So an unready server withholds that frame. The exception is Cairn's own commands, which operators need for diagnosis, and which identify themselves by a special value of one setting. The crate `tls` withholds its handshake likewise.
+//! A gRPC client with several endpoints uses each one that has sent its HTTP/2 SETTINGS frame, even if all
+//! calls there fail. So an unready server withholds that frame. The exception is Cairn's own commands, which
+//! operators need for diagnosis, and which identify themselves by a special value of one setting. The crate
+//! `tls` withholds its handshake likewise.
 
 use std::io;
 use std::time::Duration;
@@ -25,7 +28,8 @@ const DISMISSAL_DELAY: Duration = Duration::from_secs(3);
 /// Completes when the server is ready for gRPC clients, or at once for a port without gRPC.
 ///
 /// # Errors
-/// The server dismisses its clients, so the connection must be closed. Otherwise some clients would wait forever for a handshake, and never try their next endpoint.
+/// The server dismisses its clients, so the connection must be closed. Otherwise some clients would wait
+/// forever for a handshake, and never try their next endpoint.
 pub(crate) async fn wait_until_ready(handler: &impl RequestHandler, protocols: Protocols) -> io::Result<()> {
     if protocols == Protocols::Http {
         return Ok(());
@@ -41,8 +45,8 @@ pub(crate) async fn wait_until_ready(handler: &impl RequestHandler, protocols: P
     }
 }
 
-/// Reads an HTTP/2 connection into `received`, and completes only if its client is a command of Cairn. Reading
-/// shows when the client leaves. No bytes are lost if this is canceled.
+/// Reads an HTTP/2 connection into `received`, and completes only if its client is a command of Cairn.
+/// Reading shows when the client leaves. No bytes are lost if this is canceled.
 pub(crate) async fn wait_for_command(
     socket: &mut (impl AsyncRead + Unpin),
     received: &mut Vec<u8>,
@@ -51,7 +55,8 @@ pub(crate) async fn wait_for_command(
         if received.len() > MAX_WAITING_BYTES {
             return Err(io::Error::other("the client has sent too much before the server's settings"));
         }
-        // The received calls run when the wait ends, which may be hours later. A write that its client gave up must not run then.
+        // The received calls run when the wait ends, which may be hours later. A write that its client gave
+        // up must not run then.
         if has_canceled_call(received) {
             return Err(io::Error::other("the client has canceled a call before the server's settings"));
         }

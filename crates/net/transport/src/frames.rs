@@ -19,8 +19,8 @@ pub(crate) const END_STREAM: u8 = 1;
 /// The bytes of a frame before its payload.
 pub(crate) const HEAD_LENGTH: usize = 9;
 
-/// The longest payload that this server accepts, in bytes: HTTP/2's default, which clients may use before they have read the
-/// settings.
+/// The longest payload that this server accepts, in bytes: HTTP/2's default, which clients may use before
+/// they have read the settings.
 pub(crate) const MAX_FRAME_SIZE: usize = 16 << 10;
 
 /// The header of a frame.
@@ -44,7 +44,8 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// Scans the next bytes. Calls `each` for every header in them, with the range of its payload, as far as it is there.
+    /// Scans the next bytes. Calls `each` for every header in them, with the range of its payload, as far as
+    /// it is there.
     pub(crate) fn scan(&mut self, bytes: &[u8], mut each: impl FnMut(Head, Range<usize>)) {
         let mut at = 0;
         while at < bytes.len() {
@@ -74,7 +75,8 @@ impl Frames {
     }
 }
 
-/// Finds the frames of a client, which begin after the preface. A client without preface speaks HTTP/1.1 and has no frames.
+/// Finds the frames of a client, which begin after the preface. A client without preface speaks HTTP/1.1 and
+/// has no frames.
 #[derive(Debug, Default)]
 pub(crate) struct ClientFrames {
     /// The number of bytes of the preface that have arrived.

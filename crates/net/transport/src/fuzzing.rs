@@ -1,4 +1,5 @@
-//! Reads any bytes as the heads of HTTP/2 requests, for the fuzz target and for the test that replays its corpus.
+//! Reads any bytes as the heads of HTTP/2 requests, for the fuzz target and for the test that replays its
+//! corpus.
 //!
 //! The checks compare this crate's HPACK parsing and its correction of `:authority` with h2's decoder.
 
@@ -16,7 +17,8 @@ use crate::huffman;
 const END_HEADERS: u8 = 4;
 const CONTINUATION: u8 = 9;
 
-/// Runs one fuzz input. Its first byte selects the size of reads. Each frame follows as its flags, one byte of length, and its payload.
+/// Runs one fuzz input. Its first byte selects the size of reads. Each frame follows as its flags, one byte
+/// of length, and its payload.
 ///
 /// # Panics
 /// If the correction changes a request that h2 accepts anyway, or leaves an authority that h2 refuses.
@@ -55,7 +57,8 @@ fn check_text(text: &[u8], size: usize) {
 
     let encoded = huffman::encode(text);
     assert_eq!(huffman::decode(&encoded).as_deref(), Some(text));
-    // Test only what real clients send: Huffman coding only where it is not longer than the text, and no literal empty authority.
+    // Test only what real clients send: Huffman coding only where it is not longer than the text, and no
+    // literal empty authority.
     for (flag, value) in [(0, text), (0x80, &encoded)] {
         if (1..=text.len()).contains(&value.len()) {
             // The second request refers to the authority of the first.

@@ -22,7 +22,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         request: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<Self>;
 
-    /// Serves an HTTP request that is not a gRPC call. The handler takes `body` out of its `Option` if it needs it.
+    /// Serves an HTTP request that is not a gRPC call. The handler takes `body` out of its `Option` if it
+    /// needs it.
     fn page(
         &self,
         client: &Client,
@@ -30,8 +31,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         body: &mut Option<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send;
 
-    /// Is called after the handshake of a connection. The result becomes [`Client::context`]. `certificate_expiry` is the last second
-    /// of the validity of the client's certificate, since 1970.
+    /// Is called after the handshake of a connection. The result becomes [`Client::context`].
+    /// `certificate_expiry` is the last second of the validity of the client's certificate, since 1970.
     fn connected(
         &self,
         _client: &Client,
@@ -40,7 +41,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// The budget that counts short responses while their client does not read them, and decides when that client has stalled.
+    /// The budget that counts short responses while their client does not read them, and decides when that
+    /// client has stalled.
     fn budget(&self) -> Option<Budget> {
         None
     }
@@ -50,7 +52,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// Completes when gRPC clients must disconnect, as if the server had stopped. The server accepts no new ones meanwhile.
+    /// Completes when gRPC clients must disconnect, as if the server had stopped. The server accepts no new
+    /// ones meanwhile.
     fn dismisses_clients(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -66,7 +69,8 @@ pub struct GrpcRequest {
     pub began: Instant,
     /// When the client stops waiting for the response.
     pub deadline: Option<Instant>,
-    /// Whether the budget has no room for the responses that this client has not read. A unary call must be refused then.
+    /// Whether the budget has no room for the responses that this client has not read. A unary call must be
+    /// refused then.
     pub is_backlogged: bool,
 }
 

@@ -1,12 +1,15 @@
 //! Closes connections whose requests do not arrive in time.
 //!
-//! The first bytes show which version of HTTP a client speaks, and need a limit. hyper's limit for the
-//! head of a request over HTTP/1.1 includes the time between two requests, so that clients with a request every minute would
-//! have to reconnect each time. Both are measured here instead: a client has [`LIMIT`] for its first bytes, and again for
-//! each head after its first byte. As in etcd, a connection may be idle between requests for any time. TCP's keep-alive
-//! finds machines that have vanished (`tls/listener.rs`).
+//! The first bytes show which version of HTTP a client speaks, and need a limit. hyper's limit for the head
+//! of a request over HTTP/1.1 includes the time between two requests, so that clients with a request every
+//! minute would have to reconnect each time. Both are measured here instead: a client has [`LIMIT`] for its
+//! first bytes, and again for each head after its first byte. As in etcd, a connection may be idle between
+//! requests for any time. TCP's keep-alive finds machines that have vanished (`tls/listener.rs`).
 //!
-//! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right after the request. hyper then drops the request, since that looks the same as a client that has disconnected. So this layer hides the close for [`GRACE`], unless the request would be harmful without a client ([`OpenRequest::cancel_on_close`]).
+//! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right
+//! after the request. hyper then drops the request, since that looks the same as a client that has
+//! disconnected. So this layer hides the close for [`GRACE`], unless the request would be harmful without a
+//! client ([`OpenRequest::cancel_on_close`]).
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -49,7 +52,8 @@ impl InFlight {
         OpenRequest(self.clone())
     }
 
-    /// Like [`InFlight::begin`], and stores the guard in the request's extensions, where its handler can find it.
+    /// Like [`InFlight::begin`], and stores the guard in the request's extensions, where its handler can find
+    /// it.
     pub(crate) fn begin_request<B>(&self, request: &mut http::Request<B>) -> Arc<OpenRequest> {
         let in_flight = Arc::new(self.begin());
         request.extensions_mut().insert(Arc::clone(&in_flight));

@@ -1,7 +1,8 @@
 //! Serves HTTP/1.1 with hyper.
 //!
-//! hyper never shrinks the buffers of a connection, and a client may keep thousands of idle ones. So they are not allowed to grow:
-//! each read is short, responses are written from their own memory, and a connection ends after a request with a long head.
+//! hyper never shrinks the buffers of a connection, and a client may keep thousands of idle ones. So they are
+//! not allowed to grow: each read is short, responses are written from their own memory, and a connection
+//! ends after a request with a long head.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -22,10 +23,12 @@ use crate::http_limits::{HEAD, HEADERS};
 use crate::http2::{RequestBody, head_bytes};
 use crate::long_chunk::LongChunk;
 
-/// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16 KiB.
+/// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16
+/// KiB.
 const MAX_READ: usize = (16 << 10) - 1;
 
-/// Serves a connection until it ends, or until `closing` is ready and its current request has ended. `first` was already read from it.
+/// Serves a connection until it ends, or until `closing` is ready and its current request has ended. `first`
+/// was already read from it.
 pub(crate) async fn serve(
     first: Vec<u8>,
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -70,7 +73,8 @@ pub(crate) async fn serve(
     connection.await.map_err(io::Error::other)
 }
 
-/// If `piece` is the response head that accepts a WebSocket, returns it with `Sec-WebSocket-` spelled as in etcd and RFC 6455. hyper cannot write that spelling. The length stays the same.
+/// If `piece` is the response head that accepts a WebSocket, returns it with `Sec-WebSocket-` spelled as in
+/// etcd and RFC 6455. hyper cannot write that spelling. The length stays the same.
 fn respelled_upgrade(piece: &[u8]) -> Option<String> {
     let head = str::from_utf8(piece.starts_with(b"HTTP/1.1 101 ").then_some(piece)?).ok()?;
     Some(head.replace("\r\nSec-Websocket-", "\r\nSec-WebSocket-"))
@@ -84,7 +88,8 @@ pub(crate) struct Resumed<S> {
 }
 
 enum Protocol {
-    /// A read returns at most [`MAX_READ`] bytes, which costs a pass over the buffer. A flush writes the long chunk.
+    /// A read returns at most [`MAX_READ`] bytes, which costs a pass over the buffer. A flush writes the long
+    /// chunk.
     Http1(LongChunk),
     /// Reads and writes pass through.
     Http2,

@@ -1,6 +1,8 @@
 //! The limits of the libraries that a client can reach.
 //!
-//! For many of these limits, exceeding them closes the whole connection with all its watches, so each is set on purpose. The table lists each with the library's default, Cairn's value, and the limit in etcd: `grpc` is Go's gRPC server, and `net` is `net/http`.
+//! For many of these limits, exceeding them closes the whole connection with all its watches, so each is set
+//! on purpose. The table lists each with the library's default, Cairn's value, and the limit in etcd: `grpc`
+//! is Go's gRPC server, and `net` is `net/http`.
 //!
 //! | limit | default | here | etcd |
 //! |---|---|---|---|
@@ -39,19 +41,27 @@ use serde::Deserialize;
 
 use crate::frames::MAX_FRAME_SIZE;
 
-/// The most calls that a client may cancel before they are accepted. If this process pauses, a client may time out and cancel all its calls, and the resets are then read together. Each costs about two kilobytes until then.
+/// The most calls that a client may cancel before they are accepted. If this process pauses, a client may
+/// time out and cancel all its calls, and the resets are then read together. Each costs about two kilobytes
+/// until then.
 const PENDING_RESETS: usize = 10_000;
 
-/// The most resets that the server sends for stray frames before it closes the connection. Frames for closed streams are harmless, but add up over months. Each reset that the client does not read costs some hundred bytes.
+/// The most resets that the server sends for stray frames before it closes the connection. Frames for closed
+/// streams are harmless, but add up over months. Each reset that the client does not read costs some hundred
+/// bytes.
 const ERROR_RESETS: usize = 100_000;
 
-/// The most reset streams that h2 remembers. The number is small because no budget counts them, and each costs some hundred bytes.
+/// The most reset streams that h2 remembers. The number is small because no budget counts them, and each
+/// costs some hundred bytes.
 pub(crate) const REMEMBERED_RESETS: usize = 50;
 
 /// The most bytes of a call's metadata, which hold tokens, traces and what proxies add.
 const METADATA: u32 = 16 << 20;
 
-/// The bytes that a client may send on all streams before they are read. The window grows by the bytes of requests that wait for the memory budget, so those never block other streams. h2 closes a connection if small unread frames make up half of this window. This size allows 130,000 such frames that arrive one by one while nothing is read.
+/// The bytes that a client may send on all streams before they are read. The window grows by the bytes of
+/// requests that wait for the memory budget, so those never block other streams. h2 closes a connection if
+/// small unread frames make up half of this window. This size allows 130,000 such frames that arrive one by
+/// one while nothing is read.
 pub(crate) const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The bytes of a stream that are encoded before the client has room for them.

@@ -1,9 +1,10 @@
 //! The Huffman code of HTTP/2's headers (RFC 7541, appendix B).
 //!
-//! The code is canonical: codes of one length follow each other in the order of their bytes, and the first one follows
-//! the last of the previous length. So the lengths define it.
+//! The code is canonical: codes of one length follow each other in the order of their bytes, and the first
+//! one follows the last of the previous length. So the lengths define it.
 //!
-//! No library is used: `httlib-huffman` has not changed since 2021, and other crates decode only whole header blocks.
+//! No library is used: `httlib-huffman` has not changed since 2021, and other crates decode only whole header
+//! blocks.
 
 /// The number of bits of each byte's code.
 const LENGTHS: [u8; 256] = [
@@ -57,7 +58,8 @@ pub(crate) const fn length(byte: u8) -> usize {
 /// Decodes a text; none if it is malformed.
 pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
-    // `code` and `length` are the bits read of the current symbol. `first` is the first code of that length, and `at` is the index of its byte in `TABLE.bytes`.
+    // `code` and `length` are the bits read of the current symbol. `first` is the first code of that length,
+    // and `at` is the index of its byte in `TABLE.bytes`.
     let mut code = 0_u32;
     let mut length = 0;
     let mut first = 0_u32;

@@ -1,12 +1,13 @@
 //! Joins small DATA frames before h2 reads them.
 //!
-//! Clients send each message in a frame of its own: one that keeps 20,000 leases alive sends as many frames at once. h2 keeps
-//! frames apart until their streams are read, and counts each as 256 bytes. If they make up half of the connection's window, it
-//! closes the connection with all its calls and watches. Raising its `data_frame_budget` would let such frames occupy many times the
-//! window.
+//! Clients send each message in a frame of its own: one that keeps 20,000 leases alive sends as many frames
+//! at once. h2 keeps frames apart until their streams are read, and counts each as 256 bytes. If they make up
+//! half of the connection's window, it closes the connection with all its calls and watches. Raising its
+//! `data_frame_budget` would let such frames occupy many times the window.
 //!
-//! The borders of frames have no meaning for a stream (RFC 9113, section 6.1), and messages of gRPC have lengths of their own.
-//! So frames of a stream that arrive together become one here. Memory stays bounded by the windows of h2.
+//! The borders of frames have no meaning for a stream (RFC 9113, section 6.1), and messages of gRPC have
+//! lengths of their own. So frames of a stream that arrive together become one here. Memory stays bounded by
+//! the windows of h2.
 
 use std::ops::Range;
 
@@ -15,7 +16,8 @@ use crate::frames::{DATA, END_STREAM, HEAD_LENGTH, Head, MAX_FRAME_SIZE};
 /// h2 counts a frame as small if its payload has fewer bytes than this.
 const SMALL: usize = 256;
 
-/// The most consecutive empty frames that are dropped. They are dropped because h2 closes a connection after a hundred in total, however long it has lasted.
+/// The most consecutive empty frames that are dropped. They are dropped because h2 closes a connection after
+/// a hundred in total, however long it has lasted.
 const MAX_EMPTY: usize = 100;
 
 /// A small frame that has arrived as a whole.
@@ -40,7 +42,8 @@ pub(crate) struct Joiner {
 }
 
 impl Joiner {
-    /// Returns the frame if it can be joined with others: a small DATA frame without padding, whose header and payload arrived in the same read.
+    /// Returns the frame if it can be joined with others: a small DATA frame without padding, whose header
+    /// and payload arrived in the same read.
     pub(crate) fn find(&mut self, head: Head, payload: &Range<usize>) -> Option<Small> {
         if head.kind != DATA {
             return None;
@@ -78,7 +81,8 @@ impl Joiner {
         to + bytes.len() - from
     }
 
-    /// Encodes a run of adjacent small frames as few frames for each stream. The order among streams has no meaning.
+    /// Encodes a run of adjacent small frames as few frames for each stream. The order among streams has no
+    /// meaning.
     fn joined(&mut self, bytes: &[u8], run: &mut [Small]) -> Vec<u8> {
         let mut joined = Vec::with_capacity(run[run.len() - 1].payload.end - run[0].start());
         run.sort_by_key(|frame| frame.stream);

@@ -1,12 +1,13 @@
 //! Closes connections that ping too often, by the rules of Go's gRPC server, which are etcd's.
 //!
-//! h2 does not report the pings that it acknowledges. So this layer below it reads the headers of all frames. It
-//! changes no bytes, and sends a frame of its own between two others when it closes a connection.
+//! h2 does not report the pings that it acknowledges. So this layer below it reads the headers of all frames.
+//! It changes no bytes, and sends a frame of its own between two others when it closes a connection.
 //!
-//! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. Data from the server reset the count,
-//! since libraries measure bandwidth by pings. After the third strike the client gets `too_many_pings`, and the connection
-//! is closed. etcd also counts pings within two hours of each other while there is no call. That would cost idle clients with
-//! keep-alive their connections for no gain, so here the same time applies with and without calls.
+//! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. Data from the server
+//! reset the count, since libraries measure bandwidth by pings. After the third strike the client gets
+//! `too_many_pings`, and the connection is closed. etcd also counts pings within two hours of each other
+//! while there is no call. That would cost idle clients with keep-alive their connections for no gain, so
+//! here the same time applies with and without calls.
 
 use std::io;
 use std::pin::Pin;
@@ -100,7 +101,8 @@ impl<T> PingLimited<T> {
         self.inward.scan(bytes, |head, _| pings.received(head));
         if pings.is_over_limit() {
             let mut goaway = Vec::new();
-            // The GOAWAY cannot be sent in the middle of another frame. In that case the connection closes without it.
+            // The GOAWAY cannot be sent in the middle of another frame. In that case the connection closes
+            // without it.
             if self.outward.is_between() {
                 let words = b"too_many_pings";
                 goaway.extend([0, 0, 8 + words.len() as u8, GOAWAY, 0, 0, 0, 0, 0]);

@@ -1,8 +1,9 @@
 //! Decides whether the client of a watch stream is behind. Such a stream gets its events in batches.
 //!
-//! A long queue alone proves nothing, since a burst of writes makes one for every client. The client is behind once the connection
-//! has also made that queue wait. It then stays behind for as long as events keep coming fast. Otherwise single responses would fill
-//! its receive window again, and a quiet watcher would wait behind all of them.
+//! A long queue alone proves nothing, since a burst of writes makes one for every client. The client is
+//! behind once the connection has also made that queue wait. It then stays behind for as long as events keep
+//! coming fast. Otherwise single responses would fill its receive window again, and a quiet watcher would
+//! wait behind all of them.
 
 use std::time::Duration;
 
@@ -11,10 +12,12 @@ use tokio::time::Instant;
 /// Up to this many queued responses never make a stream count as behind, as in etcd.
 const BACKLOG: usize = 128;
 
-/// A stream is behind once the connection has delayed a queue of more than [`BACKLOG`] responses for this long in total.
+/// A stream is behind once the connection has delayed a queue of more than [`BACKLOG`] responses for this
+/// long in total.
 const MAX_DELAY: Duration = Duration::from_millis(25);
 
-/// A pause between two responses that is shorter than this is the transport's own work, and does not count as a wait.
+/// A pause between two responses that is shorter than this is the transport's own work, and does not count as
+/// a wait.
 const SHORTEST_WAIT: Duration = Duration::from_micros(200);
 
 /// For how long a stream that is behind collects events after it has emptied its queue.
@@ -41,14 +44,16 @@ impl Lag {
         self.responded_at = Some(Instant::now());
     }
 
-    /// Records that the connection polls for the next response. If that response is ready at once, no call of [`Lag::responded`] is needed.
+    /// Records that the connection polls for the next response. If that response is ready at once, no call of
+    /// [`Lag::responded`] is needed.
     pub fn polled(&mut self) {
         let now = Instant::now();
         let pause = self.responded_at.replace(now).map_or(Duration::ZERO, |responded| now - responded);
         self.waited += if pause < SHORTEST_WAIT { Duration::ZERO } else { pause };
     }
 
-    /// Returns true if the stream has just fallen behind. Call it before responses are built. `waiting` returns the length of the queue.
+    /// Returns true if the stream has just fallen behind. Call it before responses are built. `waiting`
+    /// returns the length of the queue.
     pub fn falls_behind(&mut self, waiting: impl FnOnce() -> usize) -> bool {
         if self.is_behind || self.waited.is_zero() {
             return false;
@@ -60,7 +65,8 @@ impl Lag {
         self.is_behind
     }
 
-    /// Sleeps while events collect. Call it when a stream that is behind has emptied its queue, and then call [`Lag::gathered`].
+    /// Sleeps while events collect. Call it when a stream that is behind has emptied its queue, and then call
+    /// [`Lag::gathered`].
     pub async fn gather() {
         tokio::time::sleep(GATHERING).await;
     }

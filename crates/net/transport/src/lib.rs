@@ -1,11 +1,14 @@
 //! The server side of HTTP and gRPC connections, from accept to close, for members and proxies alike.
 //!
-//! **Problem.** Clients can be slow, malformed or very busy. A half-sent request must not hold a connection forever, and a limit must not needlessly close a connection with all its watches.
+//! **Problem.** Clients can be slow, malformed or very busy. A half-sent request must not hold a connection
+//! forever, and a limit must not needlessly close a connection with all its watches.
 //!
-//! **Idea.** All ports share one server, whose limits are in one table ([`http_limits`]). A member and a proxy differ only in
-//! their [`RequestHandler`].
+//! **Idea.** All ports share one server, whose limits are in one table ([`http_limits`]). A member and a
+//! proxy differ only in their [`RequestHandler`].
 //!
-//! A *call* is a gRPC request, and a *page* is the response to any other HTTP request. A *head* is the method, path and headers of a request. The *budget* is the memory budget of the crate `admission`. A *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library.
+//! A *call* is a gRPC request, and a *page* is the response to any other HTTP request. A *head* is the
+//! method, path and headers of a request. The *budget* is the memory budget of the crate `admission`. A
+//! *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library.
 //!
 //! ```text
 //! Port -> QueueSender: accepts -> Queue -> Connections: a task for each, on the threads of `executor-pool`:

@@ -5,11 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The most connections that may wait to be accepted, as in Go. The system may allow fewer (`net.core.somaxconn`). If the backlog is full, a client's system retries after a second.
+/// The most connections that may wait to be accepted, as in Go. The system may allow fewer
+/// (`net.core.somaxconn`). If the backlog is full, a client's system retries after a second.
 const BACKLOG: i32 = 4096;
 
-/// Binds a socket and listens. As with Go's listeners, `0.0.0.0` includes all addresses of IPv6, unless the system has no IPv6
-/// or the port is taken there.
+/// Binds a socket and listens. As with Go's listeners, `0.0.0.0` includes all addresses of IPv6, unless the
+/// system has no IPv6 or the port is taken there.
 pub fn bind(address: SocketAddr, reuse_address: bool, reuse_port: bool) -> io::Result<TcpListener> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         && let Ok(listener) =
@@ -27,7 +28,8 @@ pub fn bind_to(address: SocketAddr, reuse_address: bool, reuse_port: bool) -> io
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
     }
-    // Like Go, always set `SO_REUSEADDR`, so that a port can be bound again while old connections linger. So `--socket-reuse-address` has no further effect.
+    // Like Go, always set `SO_REUSEADDR`, so that a port can be bound again while old connections linger. So
+    // `--socket-reuse-address` has no further effect.
     let _ = reuse_address;
     socket.set_reuse_address(true)?;
     if reuse_port {

@@ -1,8 +1,9 @@
 //! Sends several frames of a response body as one chunk of HTTP/1.1.
 //!
-//! Some clients parse each chunk by itself, so a chunk must be a whole response. hyper makes a chunk of each frame, and a long
-//! response is never in memory as a whole. So the frames of such a chunk bypass hyper. They are written when hyper flushes the
-//! socket, which it does only after all its own bytes. Meanwhile the body is pending, so hyper adds none.
+//! Some clients parse each chunk by itself, so a chunk must be a whole response. hyper makes a chunk of each
+//! frame, and a long response is never in memory as a whole. So the frames of such a chunk bypass hyper. They
+//! are written when hyper flushes the socket, which it does only after all its own bytes. Meanwhile the body
+//! is pending, so hyper adds none.
 
 use std::io;
 use std::pin::Pin;
@@ -29,8 +30,8 @@ struct State {
 }
 
 impl LongChunk {
-    /// Makes the next `length` bytes of the body one chunk. Call it while the body is polled for the first of them. The last of
-    /// them must end a frame, and the body must have no exact size.
+    /// Makes the next `length` bytes of the body one chunk. Call it while the body is polled for the first of
+    /// them. The last of them must end a frame, and the body must have no exact size.
     pub fn begin(&self, length: usize) {
         let mut state = self.0.lock();
         assert!(length > 0 && state.left == 0, "{length} bytes begin before the last {}", state.left);
@@ -65,7 +66,8 @@ impl LongChunk {
     }
 }
 
-/// A response body that diverts the frames of a long chunk into [`State::unsent`], and passes all other frames to hyper.
+/// A response body that diverts the frames of a long chunk into [`State::unsent`], and passes all other
+/// frames to hyper.
 struct Filtered {
     body: Body,
     chunk: LongChunk,

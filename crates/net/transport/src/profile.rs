@@ -1,12 +1,15 @@
 //! `/debug/pprof/`: profiles of this process, in the format of Go's `pprof`.
 //!
-//! While a profile is being made, a timer interrupts the running thread a hundred times a second of CPU time, and its stack
-//! is counted. A thread in the C library, where all system calls are made, cannot be unwound safely. So the kernel's account
-//! of each thread's CPU time is compared with its stacks, and what these leave out appears below the thread's name.
+//! While a profile is being made, a timer interrupts the running thread a hundred times a second of CPU time,
+//! and its stack is counted. A thread in the C library, where all system calls are made, cannot be unwound
+//! safely. So the kernel's account of each thread's CPU time is compared with its stacks, and what these
+//! leave out appears below the thread's name.
 //!
-//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only that account, and a comment with the reason.
+//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only that account,
+//! and a comment with the reason.
 //!
-//! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths return "not implemented".
+//! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths return "not
+//! implemented".
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -42,12 +45,13 @@ const ABSENT: [&str; 8] =
 /// Whether a profile is being made: there is one timer.
 static BUSY: AtomicBool = AtomicBool::new(false);
 
-/// The memory for stacks: two tables of a fixed size in `pprof`, and the names of functions. One table and the names are never freed, so
-/// later profiles need half.
+/// The memory for stacks: two tables of a fixed size in `pprof`, and the names of functions. One table and
+/// the names are never freed, so later profiles need half.
 static STACK_BYTES: AtomicUsize = AtomicUsize::new(FIRST_STACK_BYTES);
 const FIRST_STACK_BYTES: usize = 200 << 20;
 
-/// Serves a request for a profile. `path` is the part after [`PREFIX`]. A profile may allocate `spare` bytes, or half of the system's memory limit if that is `None`.
+/// Serves a request for a profile. `path` is the part after [`PREFIX`]. A profile may allocate `spare` bytes,
+/// or half of the system's memory limit if that is `None`.
 pub async fn serve(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
     match path {
         "" | "/" => index(),
@@ -126,11 +130,13 @@ fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String>
             spare >> 20
         ));
     }
-    // Check for a temporary directory first, because `pprof` never retries after it has failed to create its file.
+    // Check for a temporary directory first, because `pprof` never retries after it has failed to create its
+    // file.
     tempfile::tempfile()
         .map_err(|error| format!("sampling call stacks needs a writable directory in TMPDIR: {error}"))?;
     STACK_BYTES.store(FIRST_STACK_BYTES / 2, Ordering::Relaxed);
-    // Skip samples in these libraries: they take part in unwinding, so a stack inside them cannot be unwound safely.
+    // Skip samples in these libraries: they take part in unwinding, so a stack inside them cannot be unwound
+    // safely.
     let builder = ProfilerGuardBuilder::default().blocklist(&["libc", "libgcc", "pthread", "vdso"]);
     builder.frequency(FREQUENCY).build().map_err(|failure| failure.to_string())
 }
@@ -212,7 +218,9 @@ fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
 /// A stack and its count. The innermost frame comes first, and in a frame the innermost inlined function.
 type Stack = (Vec<Vec<SourceLine>>, i64);
 
-/// Makes artificial stacks for the CPU time that threads have `used` but that no sample shows. That time is attributed to system calls, up to the thread's system time, and the remainder to a frame named `rest`. `sampled` has the names of threads and the counts of their samples.
+/// Makes artificial stacks for the CPU time that threads have `used` but that no sample shows. That time is
+/// attributed to system calls, up to the thread's system time, and the remainder to a frame named `rest`.
+/// `sampled` has the names of threads and the counts of their samples.
 fn unsampled<'a>(
     used: BTreeMap<String, Times>,
     sampled: impl Iterator<Item = (&'a str, i64)>,
@@ -429,7 +437,8 @@ mod tests {
             |user, system| Times { user: Duration::from_millis(user), system: Duration::from_millis(system) };
         let used = [("apply", times(500, 300)), ("log", times(10, 700)), (ENDED, times(40, 0))];
         let used = used.map(|(name, times)| (name.to_owned(), times)).into();
-        // Some stacks were taken as the kernel returned from a fault, and some are of threads that have ended.
+        // Some stacks were taken as the kernel returned from a fault, and some are of threads that have
+        // ended.
         let sampled = [("apply", 40), ("apply", 13), ("log", 90), ("copy", 3)];
         let profile = of_stacks(unsampled(used, sampled.into_iter(), "C library"));
         assert_eq!(

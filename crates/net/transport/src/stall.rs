@@ -8,7 +8,8 @@ use tokio::time::{Sleep, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The duration of a wait for a client. It counts timer ticks instead of elapsed time, so that a pause of this process is not held against the client.
+/// The duration of a wait for a client. It counts timer ticks instead of elapsed time, so that a pause of
+/// this process is not held against the client.
 #[derive(Default)]
 pub(crate) struct Stall {
     timer: Option<Pin<Box<Sleep>>>,

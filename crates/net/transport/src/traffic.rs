@@ -1,4 +1,6 @@
-//! Counts the bytes of a connection, and stops reading from a client that does not read its responses. If the memory budget decides that the client has stalled for too long, writing fails, which closes the connection.
+//! Counts the bytes of a connection, and stops reading from a client that does not read its responses. If the
+//! memory budget decides that the client has stalled for too long, writing fails, which closes the
+//! connection.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,10 +12,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stall::Stall;
 
-/// The most bytes that are read while writes are blocked. Each further request would add a response to those that wait.
+/// The most bytes that are read while writes are blocked. Each further request would add a response to those
+/// that wait.
 const MAX_READ_WHILE_BLOCKED: usize = 64 << 10;
 
-/// After so many bytes in a row a read is pending once, so that the requests in them are started before more are read.
+/// After so many bytes in a row a read is pending once, so that the requests in them are started before more
+/// are read.
 const MAX_IN_A_ROW: usize = 64 << 10;
 
 /// Counters of connections and their bytes.
@@ -27,7 +31,8 @@ pub struct TrafficCounters {
     pub open: IntGauge,
 }
 
-/// A socket that counts all bytes on the wire, frames and headers included. etcd counts only the bytes of messages.
+/// A socket that counts all bytes on the wire, frames and headers included. etcd counts only the bytes of
+/// messages.
 pub(crate) struct Counted<T> {
     inner: T,
     counters: TrafficCounters,
@@ -71,7 +76,8 @@ impl<T> Counted<T> {
         }
     }
 
-    /// Makes the socket follow its task between threads. It is now registered with the runtime of `thread`, and `reregister` moves it to the current runtime. Otherwise each request would wake two threads.
+    /// Makes the socket follow its task between threads. It is now registered with the runtime of `thread`,
+    /// and `reregister` moves it to the current runtime. Otherwise each request would wake two threads.
     pub(crate) fn following(mut self, thread: usize, reregister: fn(&mut T) -> io::Result<()>) -> Self {
         (self.thread, self.reregister) = (thread, reregister);
         self

@@ -1,9 +1,12 @@
-//! Manages long requests while they wait for memory, and while they arrive. An *upload* is a long request that has been granted its memory, and is still arriving.
+//! Manages long requests while they wait for memory, and while they arrive. An *upload* is a long request
+//! that has been granted its memory, and is still arriving.
 //!
-//! **Problem.** A request that waits for memory is not read, so that it occupies only the window of its stream. But a proxy may have one buffer for all streams of a client. Unread requests fill that buffer, and block the uploads whose memory they wait for.
+//! **Problem.** A request that waits for memory is not read, so that it occupies only the window of its
+//! stream. But a proxy may have one buffer for all streams of a client. Unread requests fill that buffer, and
+//! block the uploads whose memory they wait for.
 //!
-//! **Idea.** When the uploads before it stop advancing, a waiting request is read too, and keeps its place in the queue. If its
-//! connection stays blocked and the queue has no room for the whole request, it is refused.
+//! **Idea.** When the uploads before it stop advancing, a waiting request is read too, and keeps its place in
+//! the queue. If its connection stays blocked and the queue has no room for the whole request, it is refused.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
@@ -17,16 +20,19 @@ use tonic::Status;
 use crate::RequestBody;
 use crate::stall::Stall;
 
-/// How often a waiting request checks the uploads. After one tick without progress it is read into spare memory, if there is any. It is not refused yet, since a long round trip can cause such a pause too.
+/// How often a waiting request checks the uploads. After one tick without progress it is read into spare
+/// memory, if there is any. It is not refused yet, since a long round trip can cause such a pause too.
 const TICK: Duration = Duration::from_millis(100);
 
-/// After this many ticks without progress on its own connection, a waiting request is read, or refused if memory is short.
+/// After this many ticks without progress on its own connection, a waiting request is read, or refused if
+/// memory is short.
 const BLOCKED_TICKS: u32 = 20;
 
 /// A client is distant if each window of a request needs this long to arrive.
 const DISTANT: Duration = Duration::from_millis(20);
 
-/// This many bytes on a connection count as progress for all its uploads, which take turns on the link. Pings and lease renewals alone stay below it.
+/// This many bytes on a connection count as progress for all its uploads, which take turns on the link. Pings
+/// and lease renewals alone stay below it.
 const FRAME_BYTES: u64 = 16 << 10;
 
 /// Awaits the `memory` for a body of at most `length` bytes. What is read meanwhile stays in `body`.
@@ -77,11 +83,13 @@ async fn room_once_blocked(
     let mut buffered = None;
     let mut ticks = 0;
     loop {
-        // Bytes that arrive for this waiting request are progress too: a slow link can be busy for long with filling the windows of such requests.
+        // Bytes that arrive for this waiting request are progress too: a slow link can be busy for long with
+        // filling the windows of such requests.
         if buffered.replace(body.buffered()) != buffered {
             own.steps.fetch_add(1, Relaxed);
         }
-        // Watch the uploads of this connection or, if it has none, those of all connections. A proxy may spread the requests of one client over several connections.
+        // Watch the uploads of this connection or, if it has none, those of all connections. A proxy may
+        // spread the requests of one client over several connections.
         let is_own = own.open.load(Relaxed) > 0;
         let awaited = if is_own { own } else { budget.arrivals() };
         let [steps, stops, long_stops] =
@@ -89,10 +97,12 @@ async fn room_once_blocked(
         sleep(TICK).await;
         let has_stopped = awaited.open.load(Relaxed) > 0 && awaited.steps.load(Relaxed) == steps;
         ticks = if has_stopped && is_own { ticks + 1 } else { 0 };
-        // Share the finding with all waiting requests. Reading this request lets the uploads advance a little, which would hide the stall from the others.
+        // Share the finding with all waiting requests. Reading this request lets the uploads advance a
+        // little, which would hide the stall from the others.
         awaited.stops.fetch_add(has_stopped.into(), Relaxed);
         own.long_stops.fetch_add((ticks == BLOCKED_TICKS).into(), Relaxed);
-        // Also charge a request that has sent more than its window. h2 permits that, because it is configured with the wider window (see `http2/credit.rs`).
+        // Also charge a request that has sent more than its window. h2 permits that, because it is configured
+        // with the wider window (see `http2/credit.rs`).
         if own.long_stops.load(Relaxed) > long_stops || body.buffered() > budget.window_of(connection) {
             return budget.charge(Resource::Queue, &client, bytes);
         }
@@ -104,7 +114,8 @@ async fn room_once_blocked(
     }
 }
 
-/// Tracks a request that has been granted its memory and is still arriving. Drop it when the request is complete.
+/// Tracks a request that has been granted its memory and is still arriving. Drop it when the request is
+/// complete.
 pub struct Upload {
     budget: Budget,
     connection: Connection,
@@ -161,7 +172,8 @@ impl Upload {
 impl Drop for Upload {
     fn drop(&mut self) {
         self.count(|arrivals| arrivals.open.fetch_sub(1, Relaxed));
-        // The time for each window of data estimates the client's round trip. A request within one window gives no estimate.
+        // The time for each window of data estimates the client's round trip. A request within one window
+        // gives no estimate.
         if let Some(per_window) =
             self.began.elapsed().checked_div((self.arrived / self.budget.stream_window()) as u32)
         {

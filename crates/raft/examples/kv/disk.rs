@@ -1,5 +1,6 @@
-//! One file that holds what a member must not forget: the last snapshot, term and vote, and the log behind the
-//! snapshot. What raft returns to be written is appended, and the file is rewritten, shorter, after each snapshot.
+//! One file that holds what a member must not forget: the last snapshot, term and vote, and the log behind
+//! the snapshot. What raft returns to be written is appended, and the file is rewritten, shorter, after each
+//! snapshot.
 //!
 //! ```text
 //! frame   length (4 bytes), checksum (4 bytes), parts    written and synced as one

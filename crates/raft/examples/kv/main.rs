@@ -16,7 +16,8 @@
 //! curl 127.0.0.1:8002/keys/colour
 //! ```
 //!
-//! Another one joins. It is started without a list, and then added to the cluster; a member is removed likewise:
+//! Another one joins. It is started without a list, and then added to the cluster; a member is removed
+//! likewise:
 //!
 //! ```text
 //! cargo run --example kv -- 4 127.0.0.1:8004 data4
@@ -24,8 +25,8 @@
 //! curl -X DELETE 127.0.0.1:8001/members/1
 //! ```
 //!
-//! A member that is started again goes on from its directory. One whose directory is lost must be removed, and may
-//! join under a new id.
+//! A member that is started again goes on from its directory. One whose directory is lost must be removed,
+//! and may join under a new id.
 //!
 //! | file | what it does |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Drives raft: one thread takes all inputs, and carries out what raft returns, in the order that `Ready` documents.
+//! Drives raft: one thread takes all inputs, and carries out what raft returns, in the order that `Ready`
+//! documents.
 
 use super::Options;
 use super::disk::{Contents, Disk};
@@ -20,7 +21,8 @@ use tokio::sync::oneshot;
 /// An election begins after ten to twenty ticks without a leader.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Entries between two snapshots. A real store needs far more, since a snapshot costs as much as the state is large.
+/// Entries between two snapshots. A real store needs far more, since a snapshot costs as much as the state is
+/// large.
 const SNAPSHOT_EVERY: u64 = 100;
 
 /// Inputs taken at once before raft runs.
@@ -81,13 +83,14 @@ pub struct Node {
     /// Clients that wait for a read index, and then, in `readable`, until it is applied.
     asked: BTreeMap<u64, (Request, OutcomeSender)>,
     readable: Vec<(Index, Request, OutcomeSender)>,
-    /// The last id of a proposal or a read. Ids begin at random, since those of an earlier process may still be under
-    /// way.
+    /// The last id of a proposal or a read. Ids begin at random, since those of an earlier process may still
+    /// be under way.
     names: u64,
 }
 
 impl Node {
-    /// A member with its state on disk. If it has none, it is one of the first members of a cluster, or joins one.
+    /// A member with its state on disk. If it has none, it is one of the first members of a cluster, or joins
+    /// one.
     pub fn start(options: &Options, peers: Peers) -> Result<Node, Box<dyn std::error::Error + Send + Sync>> {
         let disk = match Disk::open(&options.directory)? {
             Some(disk) => disk,

@@ -1,5 +1,5 @@
-//! Sends messages to other members: `POST /raft`, one request for each message. They may be lost, duplicated and
-//! reordered; raft sends again what matters.
+//! Sends messages to other members: `POST /raft`, one request for each message. They may be lost, duplicated
+//! and reordered; raft sends again what matters.
 
 use super::node::Input;
 use http_body_util::Full;

@@ -13,10 +13,12 @@
 //! No version is negotiated, so these bytes never change, and a new variant must keep three rules:
 //!
 //! - It has a tag and a length of its own, so that no release decodes it as another variant.
-//! - It is harmless at a member that does not know it. Such a follower echoes a heartbeat's context, and such a leader treats
-//!   the request as an ordinary read. A leader of etcd before 3.7 also sends a read's context in its heartbeats.
-//! - The response to a heartbeat is its exact echo, unless the leader has shown *in this term* that it knows the variant. etcd 3.7
-//!   reads the first eight bytes as the number of a round, so a tag there would confirm all its later reads.
+//! - It is harmless at a member that does not know it. Such a follower echoes a heartbeat's context, and such
+//!   a leader treats the request as an ordinary read. A leader of etcd before 3.7 also sends a read's context
+//!   in its heartbeats.
+//! - The response to a heartbeat is its exact echo, unless the leader has shown *in this term* that it knows
+//!   the variant. etcd 3.7 reads the first eight bytes as the number of a round, so a tag there would confirm
+//!   all its later reads.
 
 use crate::history::{Run, Terms};
 use crate::message::Context;
@@ -31,9 +33,11 @@ const LOG_END_QUERY: &[u8] = b"end of log";
 /// The context of a heartbeat or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HeartbeatContext {
-    /// The number of a read round (zero if there is none), and the leader's [history](crate::History). A response may add how far the follower has `synced`.
+    /// The number of a read round (zero if there is none), and the leader's [history](crate::History). A
+    /// response may add how far the follower has `synced`.
     Round { number: u64, terms: Option<Terms>, synced: Option<Index> },
-    /// The leader has synced its log up to this index. A follower responds only if it does not use announcements.
+    /// The leader has synced its log up to this index. A follower responds only if it does not use
+    /// announcements.
     Announcement(Index),
     /// An empty context, or one from another implementation.
     Opaque(Context),
@@ -42,11 +46,14 @@ pub(crate) enum HeartbeatContext {
 /// The context of a request for a read index or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadContext {
-    /// A read that a follower has forwarded. With the confirmation, the request also counts as that follower's response to a heartbeat. It names the follower and its term, because the message has no term and may be forwarded.
+    /// A read that a follower has forwarded. With the confirmation, the request also counts as that
+    /// follower's response to a heartbeat. It names the follower and its term, because the message has no
+    /// term and may be forwarded.
     Forwarded { incarnation: u64, number: u64, confirmation: Option<(NodeId, Term)> },
     /// Asks the leader to forget what the sender has acknowledged.
     Recovery(u64),
-    /// Asks for the end of the log, if the receiver has these incoming and outgoing voters. The response adds `last_term`.
+    /// Asks for the end of the log, if the receiver has these incoming and outgoing voters. The response adds
+    /// `last_term`.
     LogEndQuery { voters: [Vec<NodeId>; 2], request: u64, last_term: Option<Term> },
     /// A context from another implementation.
     Opaque(Context),

@@ -1,5 +1,5 @@
-//! Messages as bytes. Fields that are zero are not written, except for those that every message has; etcd's readers
-//! accept both, and its writers differ between versions.
+//! Messages as bytes. Fields that are zero are not written, except for those that every message has; etcd's
+//! readers accept both, and its writers differ between versions.
 
 use super::state::bounded;
 use super::{DecodeError, Fields, Head, Value, entry_head};
@@ -9,7 +9,8 @@ use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 /// The context of a vote request in a transfer of leadership.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The longest context of a read or a heartbeat, in bytes. It is limited because each context is kept until its response is sent.
+/// The longest context of a read or a heartbeat, in bytes. It is limited because each context is kept until
+/// its response is sent.
 pub(super) const CONTEXT_BYTES: usize = 1024;
 
 /// The number of `MsgHeartbeat`.
@@ -32,8 +33,8 @@ impl Message {
     }
 }
 
-/// Passes the bytes of a message to `put`, piece by piece and in order. The payload of each entry is a piece of its
-/// own.
+/// Passes the bytes of a message to `put`, piece by piece and in order. The payload of each entry is a piece
+/// of its own.
 pub fn write_message(message: &Message, mut put: impl FnMut(&[u8])) {
     let mut head = Head::default();
     head.number(1, type_number(&message.body));

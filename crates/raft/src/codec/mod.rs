@@ -26,12 +26,16 @@
 //!
 //! # What is read
 //!
-//! Bytes may come from anywhere, so values that no correct member sends are refused: a term or an index beyond [`NUMBER_LIMIT`](crate::NUMBER_LIMIT), entries that do not follow each other, messages that a member only sends to itself. Unknown fields of a message are skipped, since later versions of etcd add some. Unknown fields of entries and of states are refused: a member that dropped them would store other data than its peers.
+//! Bytes may come from anywhere, so values that no correct member sends are refused: a term or an index
+//! beyond [`NUMBER_LIMIT`](crate::NUMBER_LIMIT), entries that do not follow each other, messages that a
+//! member only sends to itself. Unknown fields of a message are skipped, since later versions of etcd add
+//! some. Unknown fields of entries and of states are refused: a member that dropped them would store other
+//! data than its peers.
 //!
 //! # Without copies
 //!
-//! [`write_message`] hands out the pieces of a message one after the other, payloads as they lie in memory. An
-//! entry is its [`entry_head`] and then its payload.
+//! [`write_message`] hands out the pieces of a message one after the other, payloads as they lie in memory.
+//! An entry is its [`entry_head`] and then its payload.
 
 mod context;
 mod message;

@@ -87,7 +87,8 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The value of a field. No message here has fixed-width numbers, so fields of those wire types are returned as bytes.
+/// The value of a field. No message here has fixed-width numbers, so fields of those wire types are returned
+/// as bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
     Number(u64),

@@ -1,4 +1,5 @@
-//! Compares the log with a model that keeps all entries, the disk with all queued writes, and the disk as it is now.
+//! Compares the log with a model that keeps all entries, the disk with all queued writes, and the disk as it
+//! is now.
 
 use super::*;
 use crate::rng::Rng;

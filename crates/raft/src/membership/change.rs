@@ -43,7 +43,8 @@ pub struct ConfChange {
 /// How the cluster gets from one configuration to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Transition {
-    /// Directly for a single change. Otherwise through a joint configuration, which the leader leaves by itself.
+    /// Directly for a single change. Otherwise through a joint configuration, which the leader leaves by
+    /// itself.
     #[default]
     Auto,
     /// Through a joint configuration, which the leader leaves by itself.
@@ -64,8 +65,8 @@ pub struct ConfChangeV2 {
 }
 
 impl Change {
-    /// `node` becomes a voter. Add it as a learner first, and promote it when it follows: a voter that cannot be reached
-    /// counts for the majority all the same.
+    /// `node` becomes a voter. Add it as a learner first, and promote it when it follows: a voter that cannot
+    /// be reached counts for the majority all the same.
     pub fn add_voter(node: NodeId) -> Change {
         Change { kind: ChangeKind::AddNode, node }
     }
@@ -108,10 +109,12 @@ impl ConfChangeV2 {
         }
     }
 
-    /// True if `data` encodes the other kind of change than `kind` states. Such bytes would decode without an error, since unknown fields are skipped, and would change nothing.
+    /// True if `data` encodes the other kind of change than `kind` states. Such bytes would decode without an
+    /// error, since unknown fields are skipped, and would change nothing.
     pub(crate) fn is_mistaken(kind: EntryKind, data: &[u8]) -> bool {
         let mut fields = Fields(data);
-        // Fields 2 and 3 are numbers in a `ConfChange` (kind and member), and bytes in a `ConfChangeV2` (changes and context).
+        // Fields 2 and 3 are numbers in a `ConfChange` (kind and member), and bytes in a `ConfChangeV2`
+        // (changes and context).
         match kind {
             EntryKind::ConfChange => {
                 data.is_empty() || fields.any(|field| matches!(field, Ok((2 | 3, Value::Bytes(_)))))

@@ -1,8 +1,8 @@
 //! The candidate: two rounds of requests.
 //!
-//! The first round, the pre-vote, changes no state anywhere: it asks whether this member would be elected in the next
-//! term. Only a member that would win goes on to the second round, which raises the term of all. Otherwise both rounds
-//! are alike.
+//! The first round, the pre-vote, changes no state anywhere: it asks whether this member would be elected in
+//! the next term. Only a member that would win goes on to the second round, which raises the term of all.
+//! Otherwise both rounds are alike.
 
 use super::Role;
 use crate::message::{Body, Message, VoteRequest};
@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Candidate {
     pub(crate) round: Round,
     pub(crate) votes: BTreeMap<NodeId, bool>,
-    /// During a pre-vote: the votes of this member's timed-out election in the current term, which it can still win.
+    /// During a pre-vote: the votes of this member's timed-out election in the current term, which it can
+    /// still win.
     earlier_votes: BTreeMap<NodeId, bool>,
 }
 
@@ -26,7 +27,8 @@ const CAMPAIGN_GAP_TICKS: u64 = 2;
 pub(crate) enum Round {
     Pre,
     Real {
-        /// The leader has requested the election, so members vote although they have had contact to it lately.
+        /// The leader has requested the election, so members vote although they have had contact to it
+        /// lately.
         transfer: bool,
     },
 }
@@ -56,7 +58,8 @@ impl Role {
             let round = state.first_round();
             self.start_campaign(state, round);
         } else if self.leader(state).is_some() {
-            // This member cannot campaign, so another one has to. It only stops treating the silent leader as current.
+            // This member cannot campaign, so another one has to. It only stops treating the silent leader as
+            // current.
             self.forget_leader(state);
         }
     }
@@ -71,7 +74,8 @@ impl Role {
         timeout + if state.declines { 2 * election_ticks } else { 0 }
     }
 
-    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with lower IDs. Two ticks are enough for each candidate's requests to arrive before the next one starts.
+    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with
+    /// lower IDs. Two ticks are enough for each candidate's requests to arrive before the next one starts.
     pub(crate) fn schedule_campaign(&mut self, state: &mut State, gone: NodeId) {
         let me = state.config.id;
         let order = |id: NodeId| (state.preference(id), id);
@@ -79,7 +83,8 @@ impl Role {
         let members = state.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
         (state.election_elapsed, state.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
-        // This is also set if the member knows no members yet: the timeout is drawn anew once a leader makes contact.
+        // This is also set if the member knows no members yet: the timeout is drawn anew once a leader makes
+        // contact.
         state.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
         if rank == 0 && state.may_campaign() && !state.declines {
             let round = state.first_round();
@@ -87,8 +92,8 @@ impl Role {
         }
     }
 
-    /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum of an
-    /// older configuration might be none in the present one.
+    /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum
+    /// of an older configuration might be none in the present one.
     pub(crate) fn try_campaign(&mut self, state: &mut State, round: Round, ticks: u64) {
         if matches!(self, Role::Leader(_)) {
             return;
@@ -199,7 +204,8 @@ impl State {
         if self.config.pre_vote { Round::Pre } else { Round::real() }
     }
 
-    /// True if this member is a voter, as far as it knows, and is neither installing a snapshot nor recovering.
+    /// True if this member is a voter, as far as it knows, and is neither installing a snapshot nor
+    /// recovering.
     fn may_campaign(&self) -> bool {
         self.membership.is_voter(self.config.id) && !self.log.is_installing() && self.recovering.is_none()
     }
@@ -220,7 +226,9 @@ impl State {
                 let term = self.term.next();
                 self.out.messages.push(Message { to, from: me, term, body: Body::PreVote(request) });
             } else {
-                // A vote request is sent only when term, vote and log are durable. Otherwise this member could crash, restart with a shorter log, campaign in the same term again, and be elected by the votes that its longer log had got.
+                // A vote request is sent only when term, vote and log are durable. Otherwise this member
+                // could crash, restart with a shorter log, campaign in the same term again, and be elected by
+                // the votes that its longer log had got.
                 self.promise(to, Body::Vote(request));
             }
         }

@@ -17,7 +17,9 @@ pub(crate) struct Follower {
     pub(crate) forwarded: Vec<ForwardedRead>,
     /// An append of this leader has shown that both logs are equal up to here.
     matched: Index,
-    /// The index up to which the leader has announced that its log is synced (`shortcuts.rs`). It is forgotten with the term: the next leader may be etcd, which must get exact echoes (see `codec/context.rs`).
+    /// The index up to which the leader has announced that its log is synced (`shortcuts.rs`). It is
+    /// forgotten with the term: the next leader may be etcd, which must get exact echoes (see
+    /// `codec/context.rs`).
     pub(crate) announced: Option<(Term, Index)>,
     /// True once this member has responded to a heartbeat of this leader.
     pub(crate) has_echoed: bool,
@@ -30,13 +32,15 @@ pub(crate) struct ForwardedRead {
     ticks: u64,
     /// This member's commit index when the read began.
     commit: Index,
-    /// The read index that the leader returned without a round of heartbeats, because the request carried a confirmation. It may cover entries that only the leader has, so the read waits until it is committed.
+    /// The read index that the leader returned without a round of heartbeats, because the request carried a
+    /// confirmation. It may cover entries that only the leader has, so the read waits until it is committed.
     index: Option<Index>,
     is_repeated: bool,
 }
 
 impl Role {
-    /// Follows `leader` in `term`, or no leader yet. Reads that were forwarded to an earlier leader are dropped.
+    /// Follows `leader` in `term`, or no leader yet. Reads that were forwarded to an earlier leader are
+    /// dropped.
     pub(crate) fn become_follower(&mut self, state: &mut State, term: Term, leader: Option<NodeId>) {
         assert!(term >= state.term, "term {term} is below the present one, {}", state.term);
         self.drop_reads(state);
@@ -97,7 +101,8 @@ impl Role {
         }
     }
 
-    /// Handles proposals of another member. A follower forwards them unless they came from its leader; otherwise they are lost, as any message may be.
+    /// Handles proposals of another member. A follower forwards them unless they came from its leader;
+    /// otherwise they are lost, as any message may be.
     pub(crate) fn step_proposals(&mut self, state: &mut State, from: NodeId, entries: Vec<Entry>) {
         state.dirty = true;
         match self {
@@ -105,8 +110,8 @@ impl Role {
                 leader.last_proposer = from;
                 for Entry { kind, data, .. } in entries {
                     let refused = leader.append(state, kind, data);
-                    // An empty entry takes the place of the refused change, as in etcd. It does not help the proposer,
-                    // which waits for its own entry, but it keeps both logs alike.
+                    // An empty entry takes the place of the refused change, as in etcd. It does not help the
+                    // proposer, which waits for its own entry, but it keeps both logs alike.
                     if let Err(
                         DropReason::ConfChangePending
                         | DropReason::ConfChangeInvalid
@@ -157,8 +162,9 @@ impl Follower {
         self.leader = Some(leader);
     }
 
-    /// A heartbeat commits what the leader believes this member has. A disk that was rolled back may have other entries
-    /// there, so the logs must be known to match: by an entry of the leader's term, or by an append to this process.
+    /// A heartbeat commits what the leader believes this member has. A disk that was rolled back may have
+    /// other entries there, so the logs must be known to match: by an entry of the leader's term, or by an
+    /// append to this process.
     fn step_heartbeat_commit(&mut self, state: &mut State, leader: NodeId, commit: Index) {
         if state.log.last_term() == state.term || commit <= self.matched.max(state.log.commit()) {
             state.log.commit_to(commit);
@@ -192,7 +198,8 @@ impl Follower {
         state.promise(from, Body::AppendResponse { index: prev.0, reject });
     }
 
-    /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that a response to an earlier process of this member is not mistaken for the response to this read.
+    /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that
+    /// a response to an earlier process of this member is not mistaken for the response to this read.
     pub(crate) fn forward_read(&mut self, state: &mut State, id: ReadId) -> bool {
         let Follower { leader: Some(leader), forwarded, .. } = self else { return false };
         if forwarded.len() >= state.config.limits.reads {
@@ -212,10 +219,11 @@ impl Follower {
         true
     }
 
-    /// Handles the response to a forwarded read. Returns false if it shows that the leader lacks committed entries.
+    /// Handles the response to a forwarded read. Returns false if it shows that the leader lacks committed
+    /// entries.
     fn step_read_response(&mut self, state: &mut State, read: &ReadContext, index: Index) -> bool {
-        // A read index names an entry of the leader's term. If an older entry is committed in its place, the logs conflict,
-        // and the leader's next append shows that.
+        // A read index names an entry of the leader's term. If an older entry is committed in its place, the
+        // logs conflict, and the leader's next append shows that.
         let commit = state.log.commit();
         if index <= commit && state.log.term(commit).is_some_and(|term| term < state.term) {
             return true;
@@ -227,7 +235,8 @@ impl Follower {
         }
         let asked = forwarded.iter().position(|read| read.number == number);
         if let Some(asked) = asked {
-            // The read index covers all that was committed when the read began, unless the leader lacks some of it.
+            // The read index covers all that was committed when the read began, unless the leader lacks some
+            // of it.
             if index < forwarded[asked].commit && state.log.history().is_some() {
                 return false;
             }
@@ -250,8 +259,8 @@ impl Follower {
         });
     }
 
-    /// Drops reads that have not ended in time: messages get lost. A read that waits for the commit of its index is repeated
-    /// without the confirmation, so that a round of heartbeats can lower the index.
+    /// Drops reads that have not ended in time: messages get lost. A read that waits for the commit of its
+    /// index is repeated without the confirmation, so that a round of heartbeats can lower the index.
     pub(crate) fn age_forwarded_reads(&mut self, state: &mut State) {
         let limit = state.read_ticks;
         let Follower { leader: Some(leader), forwarded, .. } = self else { return };
@@ -286,7 +295,8 @@ impl State {
         self.promise(from, Body::AppendResponse { index, reject: None });
     }
 
-    /// Accepts a snapshot, unless its last entry is committed or present here, or the configuration in it lacks this member. Returns whether it was accepted.
+    /// Accepts a snapshot, unless its last entry is committed or present here, or the configuration in it
+    /// lacks this member. Returns whether it was accepted.
     fn accept_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let meta = &snapshot.meta;
         if meta.index <= self.log.commit()

@@ -19,13 +19,16 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(crate) struct Leader {
-    /// All other members that receive the log. The leader's own progress is in its log: only durable entries count.
+    /// All other members that receive the log. The leader's own progress is in its log: only durable entries
+    /// count.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
     pub(crate) reads: ReadQueue,
     pub(crate) since_heartbeat: u64,
     since_check: u64,
     pub(crate) transfer: Option<Transfer>,
-    /// No configuration change is appended before this index is applied. A new leader does not know whether its log contains a pending change, so this starts as the index of its own first entry. Once that is applied, an entry of this term is committed, too.
+    /// No configuration change is appended before this index is applied. A new leader does not know whether
+    /// its log contains a pending change, so this starts as the index of its own first entry. Once that is
+    /// applied, an entry of this term is committed, too.
     pub(crate) pending_conf: Index,
     /// Bytes of payload after the commit index.
     uncommitted: usize,
@@ -39,8 +42,9 @@ pub(crate) struct Leader {
     pub(crate) ranking: Vec<NodeId>,
 }
 
-/// A leader that has committed its own removal. It stays until a quorum of the members that are left knows that the
-/// change is committed: before that they might need the vote of a member that must not vote any more.
+/// A leader that has committed its own removal. It stays until a quorum of the members that are left knows
+/// that the change is committed: before that they might need the vote of a member that must not vote any
+/// more.
 #[derive(Debug)]
 struct Retiring {
     /// The change is committed at this index or before.
@@ -51,12 +55,15 @@ struct Retiring {
 }
 
 impl Raft {
-    /// True if a quorum exists without `id`, so that its append may be delayed. The leader picks the members that it needs for a quorum: first the last proposer, which waits for its entry, unless it is behind; then the voters with most of the log, which have the least to write. If one of them becomes slow, others soon have more of the log and replace it.
+    /// True if a quorum exists without `id`, so that its append may be delayed. The leader picks the members
+    /// that it needs for a quorum: first the last proposer, which waits for its entry, unless it is behind;
+    /// then the voters with most of the log, which have the least to write. If one of them becomes slow,
+    /// others soon have more of the log and replace it.
     pub fn can_defer_append(&self, id: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let [voters, outgoing] = self.state.membership.sides();
-        // Never in a joint configuration, whose quorums need more members, nor while this member's own disk is behind,
-        // so that its copy does not count.
+        // Never in a joint configuration, whose quorums need more members, nor while this member's own disk
+        // is behind, so that its copy does not count.
         let counts =
             voters.contains(&self.state.config.id) && self.state.log.stable() >= self.state.log.commit();
         if !outgoing.is_empty() || !counts {
@@ -93,8 +100,8 @@ impl Role {
         *self = Role::Leader(leader);
         state.vote_delay = VoteDelay::default();
         state.dirty = true;
-        // Entries of earlier terms are committed only together with one of this term (§5.4.2), so the leader appends
-        // one.
+        // Entries of earlier terms are committed only together with one of this term (§5.4.2), so the leader
+        // appends one.
         state.append_empty();
     }
 
@@ -109,7 +116,8 @@ impl Role {
         }
     }
 
-    /// Handles a read of another member. Only a leader responds; otherwise the sender drops the read after its timeout.
+    /// Handles a read of another member. Only a leader responds; otherwise the sender drops the read after
+    /// its timeout.
     pub(crate) fn step_read_index(&mut self, state: &mut State, from: NodeId, context: Context) {
         state.dirty = true;
         let read = ReadContext::decode(&context);
@@ -285,14 +293,14 @@ impl Leader {
         // Planted: joint-forever.
         let leaves = state.membership.auto_leave && !planted::is("joint-forever");
         if leaves {
-            // During a transfer this fails. It is tried again with the next entry applied here, or by the next leader
-            // when its first entry is applied.
+            // During a transfer this fails. It is tried again with the next entry applied here, or by the
+            // next leader when its first entry is applied.
             let _ = self.append(state, EntryKind::ConfChangeV2, Arc::new([]));
         }
     }
 
-    /// Commits the entries that are durable on a quorum, if the last of them has this term. Entries of earlier terms
-    /// are never committed by counting: a later leader might still overwrite them (§5.4.2).
+    /// Commits the entries that are durable on a quorum, if the last of them has this term. Entries of
+    /// earlier terms are never committed by counting: a later leader might still overwrite them (§5.4.2).
     pub(crate) fn advance_commit(&mut self, state: &mut State) {
         // Planted: count-unsynced-self.
         let own = if planted::is("count-unsynced-self") { state.log.last() } else { state.log.stable() };
@@ -327,7 +335,8 @@ impl Leader {
         }
         if self.reads.wants_round() {
             let index = self.read_index(state);
-            // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its stale reads.
+            // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by
+            // its stale reads.
             let covers = self.progress.values().all(|one| one.announced.index <= index)
                 || planted::is("read-below-announced");
             assert!(covers, "the read index {index} is below what a follower may have committed");
@@ -352,7 +361,8 @@ impl Leader {
             false => progress.get(&id).map_or(0, |p| p.round),
         };
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
-        // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its stale reads.
+        // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its
+        // stale reads.
         if self.reads.is_waiting_for(confirmed) && !planted::is("one-follower-confirms") {
             let has_echoed =
                 |id| Some(id == me || progress.get(&id).is_some_and(|one| one.round >= confirmed));
@@ -377,8 +387,8 @@ impl Leader {
         });
     }
 
-    /// Names the successor of a removed leader, once a quorum knows that its removal is committed. Returns true if this
-    /// member must then step down.
+    /// Names the successor of a removed leader, once a quorum knows that its removal is committed. Returns
+    /// true if this member must then step down.
     fn retire(&mut self, state: &mut State) -> bool {
         let read_index = self.read_index(state);
         let Some(Retiring { index, ticks, round }) = &mut self.retiring else { return false };

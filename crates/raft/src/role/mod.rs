@@ -1,6 +1,7 @@
 //! The three roles. The state of a role exists only while a member has it.
 //!
-//! The methods of [`Role`] may change the role. Those of [`Leader`] and [`Follower`] cannot, and return what should follow.
+//! The methods of [`Role`] may change the role. Those of [`Leader`] and [`Follower`] cannot, and return what
+//! should follow.
 
 mod candidate;
 mod follower;
@@ -45,21 +46,25 @@ impl Role {
         }
     }
 
-    /// Handles a message with a later term, which this member usually adopts. Returns false if the message is to be ignored.
+    /// Handles a message with a later term, which this member usually adopts. Returns false if the message is
+    /// to be ignored.
     pub(crate) fn enter_term(&mut self, state: &mut State, message: &Message) -> bool {
         match &message.body {
-            // The sender was removed and does not know that. It cannot be a chosen successor, since leaders transfer only to members.
+            // The sender was removed and does not know that. It cannot be a chosen successor, since leaders
+            // transfer only to members.
             Body::Vote(_) | Body::PreVote(_)
                 if self.is_led_by_member(state) && !state.membership.contains(message.from) =>
             {
                 state.out.refused.push((message.from, Refusal::UnknownSender));
                 false
             }
-            // A member that has contact to a leader does not vote against it, unless the leader itself has requested the election.
+            // A member that has contact to a leader does not vote against it, unless the leader itself has
+            // requested the election.
             Body::Vote(VoteRequest { transfer: false, .. }) | Body::PreVote(_) if self.in_lease(state) => {
                 false
             }
-            // A pre-vote does not change the term, and the grant of one names the term of the election in question.
+            // A pre-vote does not change the term, and the grant of one names the term of the election in
+            // question.
             Body::PreVote(_) | Body::PreVoteResponse(VoteReply { reject: false, .. }) => true,
             // Each further message raises the term again, so that correct members meet in the end.
             _ if message.term.0 - state.term.0 > TERM_LEAP => {
@@ -75,7 +80,8 @@ impl Role {
         }
     }
 
-    /// True if this member leads, or has had contact to a leader within the minimum election timeout. Needs CheckQuorum.
+    /// True if this member leads, or has had contact to a leader within the minimum election timeout. Needs
+    /// CheckQuorum.
     fn in_lease(&self, state: &State) -> bool {
         let heard = match self {
             Role::Leader(_) => true,
@@ -87,12 +93,15 @@ impl Role {
         state.config.check_quorum && heard
     }
 
-    /// Like [`Role::in_lease`], but only for a leader that is known to be a member. A member that joins the cluster follows leaders which it does not know yet.
+    /// Like [`Role::in_lease`], but only for a leader that is known to be a member. A member that joins the
+    /// cluster follows leaders which it does not know yet.
     pub(crate) fn is_led_by_member(&self, state: &State) -> bool {
         self.in_lease(state) && self.leader(state).is_some_and(|leader| state.membership.contains(leader))
     }
 
-    /// Responds to a message of an earlier term. Most such messages are only late. But a leader or a candidate that is still in that term must learn of the present one: with CheckQuorum, a member of a higher term could otherwise neither follow that leader nor replace it.
+    /// Responds to a message of an earlier term. Most such messages are only late. But a leader or a
+    /// candidate that is still in that term must learn of the present one: with CheckQuorum, a member of a
+    /// higher term could otherwise neither follow that leader nor replace it.
     pub(crate) fn respond_to_older_term(&mut self, state: &mut State, message: &Message) {
         let leases = state.config.check_quorum || state.config.pre_vote;
         match &message.body {
@@ -108,7 +117,8 @@ impl Role {
         }
     }
 
-    /// Responds to a (pre-)vote request. Learners vote too: they may have been promoted and not know it yet (§5.2, §5.4.1).
+    /// Responds to a (pre-)vote request. Learners vote too: they may have been promoted and not know it yet
+    /// (§5.2, §5.4.1).
     pub(crate) fn step_vote(
         &mut self,
         state: &mut State,
@@ -126,11 +136,12 @@ impl Role {
         let complete = planted::is("vote-for-shorter-log")
             || state.log.is_up_to_date(request.last_index, request.last_term);
         let grant = free && complete && !mute;
-        // A grant has the term of the request, which the sender of a pre-vote has not entered yet. A refusal has this
-        // member's own term, so that the sender catches up.
+        // A grant has the term of the request, which the sender of a pre-vote has not entered yet. A refusal
+        // has this member's own term, so that the sender catches up.
         let term = if grant { term } else { state.term };
         if pre {
-            // The vote that is being written may still decide the current election, which a new one would abort.
+            // The vote that is being written may still decide the current election, which a new one would
+            // abort.
             if grant && state.is_writing_vote() {
                 return;
             }

@@ -1,7 +1,7 @@
 //! Replication: what the leader sends to each follower, and what their responses mean.
 //!
-//! Messages are made once per [`crate::Raft::ready`], for everything that is new by then: a hundred proposals are one append,
-//! which also has the commit index.
+//! Messages are made once per [`crate::Raft::ready`], for everything that is new by then: a hundred proposals
+//! are one append, which also has the commit index.
 
 use super::Leader;
 use crate::codec::HeartbeatContext;
@@ -42,7 +42,8 @@ impl Leader {
                         let body = progress.append(prev_term, Vec::new(), log.commit());
                         state.out.messages.push(crate::Message { to: *id, from: me, term, body });
                     }
-                    // The follower needs entries that only the disk may have. They are read only for a follower that has responded lately.
+                    // The follower needs entries that only the disk may have. They are read only for a
+                    // follower that has responded lately.
                     if state.started && progress.active && progress.has_room(window) {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
@@ -68,12 +69,13 @@ impl Leader {
         }
     }
 
-    /// Sends heartbeats to all, with the number of the present read round. The commit index in them covers only entries
-    /// that the receiver is known to have: its others may differ from the leader's.
+    /// Sends heartbeats to all, with the number of the present read round. The commit index in them covers
+    /// only entries that the receiver is known to have: its others may differ from the leader's.
     pub(crate) fn broadcast_heartbeat(&mut self, state: &mut State) {
         let me = state.config.id;
         let term = state.term;
-        // A new heartbeat supersedes those that are still queued. Several ticks, or read rounds, may have passed since the last `ready`.
+        // A new heartbeat supersedes those that are still queued. Several ticks, or read rounds, may have
+        // passed since the last `ready`.
         let is_superseded = |message: &crate::Message| {
             matches!(message.body, Body::Heartbeat { .. }) && self.progress.contains_key(&message.to)
         };
@@ -111,8 +113,8 @@ impl Leader {
             }
             Body::AppendResponse { index, reject: Some(Rejection { hint, hint_term }) } => {
                 progress.active = true;
-                // The follower has `hint_term` there, so this log can match only at entries with that term or a lower
-                // one. If memory has none, the search continues on disk.
+                // The follower has `hint_term` there, so this log can match only at entries with that term or
+                // a lower one. If memory has none, the search continues on disk.
                 let hint = match hint_term.0 {
                     0 => hint,
                     _ => state.log.last_not_above(hint, hint_term).0,
@@ -150,8 +152,8 @@ impl Leader {
         }
     }
 
-    /// Sends entries that were read from the disk, if the follower still needs them. If the disk has none, it gets a
-    /// snapshot.
+    /// Sends entries that were read from the disk, if the follower still needs them. If the disk has none, it
+    /// gets a snapshot.
     pub(crate) fn send_log(
         &mut self,
         state: &mut State,
@@ -195,8 +197,9 @@ impl Leader {
         if sent.is_some() {
             return;
         }
-        // A member refuses a snapshot whose configuration lacks it. A snapshot may end before the log in memory begins:
-        // the log on disk continues from there, and under load none might be made in time for memory.
+        // A member refuses a snapshot whose configuration lacks it. A snapshot may end before the log in
+        // memory begins: the log on disk continues from there, and under load none might be made in time for
+        // memory.
         if !snapshot.meta.conf_state.contains(to) {
             return progress.snapshot_lost();
         }

@@ -1,4 +1,5 @@
-//! Transfers of leadership: on request, to a preferred member, and away from a leader that cannot do its work.
+//! Transfers of leadership: on request, to a preferred member, and away from a leader that cannot do its
+//! work.
 
 use super::{Leader, Role};
 use crate::message::Body;
@@ -9,8 +10,8 @@ use crate::timing::MAX_DISK_DELAY;
 use crate::types::{Index, NodeId};
 use std::cmp::Reverse;
 
-/// A disk counts as faster if it needs at most a third of the time. Equal disks differ by a factor of up to two,
-/// because a write may have to wait for the sync before it.
+/// A disk counts as faster if it needs at most a third of the time. Equal disks differ by a factor of up to
+/// two, because a write may have to wait for the sync before it.
 const FASTER: u64 = 3;
 
 #[derive(Debug)]
@@ -23,9 +24,9 @@ pub(crate) struct Transfer {
 }
 
 impl Raft {
-    /// Transfers the leadership to a voter whose disk is known to be faster: it has more entries than this member's,
-    /// and made them durable in at most a third of the time. Returns true if there is one. For a leader whose disk does
-    /// not respond: if all disks are slow, nothing is gained, and it goes on leading.
+    /// Transfers the leadership to a voter whose disk is known to be faster: it has more entries than this
+    /// member's, and made them durable in at most a third of the time. Returns true if there is one. For a
+    /// leader whose disk does not respond: if all disks are slow, nothing is gained, and it goes on leading.
     pub fn hand_over(&mut self) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let is_faster = |_, progress: &Progress| {
@@ -43,7 +44,9 @@ impl Raft {
         true
     }
 
-    /// Instructs `to` to campaign at once, although it may lack entries. This is for a leader whose appends do not arrive, so that [`Raft::transfer_leader`] would never complete. As in any election, entries that are not committed may be lost.
+    /// Instructs `to` to campaign at once, although it may lack entries. This is for a leader whose appends
+    /// do not arrive, so that [`Raft::transfer_leader`] would never complete. As in any election, entries
+    /// that are not committed may be lost.
     pub fn resign(&mut self, to: NodeId) {
         if matches!(&self.role, Role::Leader(leader) if leader.progress.contains_key(&to)) {
             self.state.dirty = true;
@@ -51,31 +54,34 @@ impl Raft {
         }
     }
 
-    /// Names the members that should lead, best first; those that are not named come last. A leader transfers its
-    /// leadership within two election timeouts to a better voter that has all committed entries and a responsive disk.
-    /// Repeated attempts back off to one in 64 election timeouts, so that a member that cannot lead does little harm.
-    /// Give all members the same list.
+    /// Names the members that should lead, best first; those that are not named come last. A leader transfers
+    /// its leadership within two election timeouts to a better voter that has all committed entries and a
+    /// responsive disk. Repeated attempts back off to one in 64 election timeouts, so that a member that
+    /// cannot lead does little harm. Give all members the same list.
     pub fn prefer_leaders(&mut self, ids: &[NodeId]) {
         self.state.preferred = ids.to_vec();
     }
 
-    /// Orders the possible successors of this leader, best first, until its term ends; those that are not named come last.
-    /// Unlike [`Raft::prefer_leaders`], which takes precedence, this starts no transfer.
+    /// Orders the possible successors of this leader, best first, until its term ends; those that are not
+    /// named come last. Unlike [`Raft::prefer_leaders`], which takes precedence, this starts no transfer.
     pub fn rank_successors(&mut self, ids: &[NodeId]) {
         if let Role::Leader(leader) = &mut self.role {
             leader.ranking = ids.to_vec();
         }
     }
 
-    /// The voter among `candidates` that should succeed this leader. In this order of importance, it has responded recently, has all committed entries, is preferred, is ranked, and has the most entries. A leader that transfers its leadership by itself uses the same order. `None` if this member does not lead.
+    /// The voter among `candidates` that should succeed this leader. In this order of importance, it has
+    /// responded recently, has all committed entries, is preferred, is ranked, and has the most entries. A
+    /// leader that transfers its leadership by itself uses the same order. `None` if this member does not
+    /// lead.
     pub fn successor(&self, candidates: &[NodeId]) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.best_successor(&self.state, |id, _| candidates.contains(&id))
     }
 
-    /// Sets whether this member avoids the leadership, for example because its state machine is blocked. If so, it
-    /// ignores transfers, campaigns two election timeouts later than the others, and as leader offers its place to each
-    /// up-to-date voter in turn. It still votes, and it leads if no other member does.
+    /// Sets whether this member avoids the leadership, for example because its state machine is blocked. If
+    /// so, it ignores transfers, campaigns two election timeouts later than the others, and as leader offers
+    /// its place to each up-to-date voter in turn. It still votes, and it leads if no other member does.
     pub fn decline_leadership(&mut self, declines: bool) {
         self.state.declines = declines;
     }
@@ -133,8 +139,9 @@ impl Leader {
         if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
             return;
         }
-        // The successor syncs up to three times: its current write, the rest of the log, and its vote. If this leader
-        // resumed appending before that, the successor would depose it and then lose the election.
+        // The successor syncs up to three times: its current write, the rest of the log, and its vote. If
+        // this leader resumed appending before that, the successor would depose it and then lose the
+        // election.
         let election_ticks = state.config.election_ticks;
         let sync = progress.latency.ticks().min(self.latency.ticks()).saturating_sub(1);
         let ticks_left = election_ticks + (3 * sync).min(MAX_DISK_DELAY * election_ticks);

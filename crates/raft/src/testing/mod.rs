@@ -1,7 +1,9 @@
 //! A simulator for your own program: for its disk, its state machine and the loop that carries out what
 //! [`Raft::ready`] returns.
 //!
-//! It runs four members of your program in one thread, with a network that loses and delays messages, cuts links, and isolates leaders that have entries which no other member has. Members crash and restart, and one joins later. A run is determined by its seed.
+//! It runs four members of your program in one thread, with a network that loses and delays messages, cuts
+//! links, and isolates leaders that have entries which no other member has. Members crash and restart, and
+//! one joins later. A run is determined by its seed.
 //!
 //! | what is checked | when |
 //! |---|---|
@@ -9,7 +11,8 @@
 //! | the state machine depends on the log alone | whenever two members, or two processes of one member, have applied the same entries |
 //! | members go on working | at the end, when all run and all links work |
 //!
-//! A failure reports what was promised and what a restart finds. A missing sync is not found, since a crash of your program does not lose what the operating system has accepted.
+//! A failure reports what was promised and what a restart finds. A missing sync is not found, since a crash
+//! of your program does not lose what the operating system has accepted.
 //!
 //! ```
 //! # use raft::{ConfChangeV2, Message, NodeId, Raft, Stored};
@@ -88,18 +91,19 @@ const CALM_TICKS: u64 = 120;
 
 /// One member of the program that is tested.
 pub trait Member: Sized {
-    /// Starts member `id`, for the first time or again, with what is in `directory`, which exists. `initial_members` are for
-    /// [`Raft::start`].
+    /// Starts member `id`, for the first time or again, with what is in `directory`, which exists.
+    /// `initial_members` are for [`Raft::start`].
     ///
     /// # Errors
-    /// If the member does not start. That fails the test, since only the program itself has written to the directory.
+    /// If the member does not start. That fails the test, since only the program itself has written to the
+    /// directory.
     fn start(id: NodeId, initial_members: &[NodeId], directory: &Path) -> Result<Self, Box<dyn Error>>;
 
     /// The member's Raft. The simulator calls `tick`, `step` and `propose`.
     fn raft(&mut self) -> &mut Raft;
 
-    /// Carries out all that [`Raft::ready`] returns, until it returns nothing, and returns the messages for other members
-    /// in the order in which they came.
+    /// Carries out all that [`Raft::ready`] returns, until it returns nothing, and returns the messages for
+    /// other members in the order in which they came.
     ///
     /// # Errors
     /// As [`Member::start`].
@@ -346,7 +350,8 @@ impl<M: Member> World<M> {
         Ok(())
     }
 
-    /// Lets a member do its work, and checks it. With `crash`, the member stops midway, after one of its writes.
+    /// Lets a member do its work, and checks it. With `crash`, the member stops midway, after one of its
+    /// writes.
     fn work(&mut self, id: NodeId, crash: bool) -> Result<(), String> {
         let Some(mut member) = self.nodes.get_mut(&id).and_then(|node| node.member.take()) else {
             return Ok(());
@@ -381,7 +386,8 @@ impl<M: Member> World<M> {
             return;
         }
         let delay = if !calm && self.one_in(10) { self.rng.below(15) } else { 0 };
-        // A real host reports whether a snapshot has arrived. Here it is always reported as arrived, and may then be lost like any message.
+        // A real host reports whether a snapshot has arrived. Here it is always reported as arrived, and may
+        // then be lost like any message.
         if let Body::Snapshot(_) = message.body {
             let to = message.to;
             if let Some(sender) = self.nodes.get_mut(&message.from).and_then(|node| node.member.as_mut()) {
@@ -405,7 +411,8 @@ impl<M: Member> World<M> {
         })
     }
 
-    /// Compares the state with that of other members, and of earlier processes of this one, at the same index.
+    /// Compares the state with that of other members, and of earlier processes of this one, at the same
+    /// index.
     fn check_state(&mut self, id: NodeId, member: &mut M) -> Result<(), String> {
         let applied = member.raft().status().applied;
         let state = member.state();
@@ -445,7 +452,8 @@ impl<M: Member> World<M> {
 }
 
 impl Raft {
-    /// Derives this member's random numbers from a seed, and makes its limits small, so that they are reached.
+    /// Derives this member's random numbers from a seed, and makes its limits small, so that they are
+    /// reached.
     fn simulate(&mut self, seed: u64, catch_up_entries: u64, witness: Witness) {
         self.state.rng = Rng::new(seed);
         self.state.incarnation = self.state.rng.next();

@@ -1,4 +1,5 @@
-//! Copies a member's files whenever the member reports a write as durable, and compares what a restart would find there with what the member has promised.
+//! Copies a member's files whenever the member reports a write as durable, and compares what a restart would
+//! find there with what the member has promised.
 
 use crate::log::Log;
 use crate::raft::Raft;

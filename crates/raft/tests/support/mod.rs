@@ -1,5 +1,5 @@
-//! Members in one thread, with a simulated network, disks and state machines that a test can hold back. Everything
-//! that happens is written to a trace.
+//! Members in one thread, with a simulated network, disks and state machines that a test can hold back.
+//! Everything that happens is written to a trace.
 #![allow(dead_code, unreachable_pub)]
 
 mod show;

@@ -59,7 +59,9 @@ impl Alarms {
         damaged.map_or(Ok(alarms), Err)
     }
 
-    /// Applies a request. Returns the alarms for the response, and the table change to write. Activating an alarm that is already raised returns it again. Deactivating an alarm that is not raised returns no alarm, and neither does an unknown action.
+    /// Applies a request. Returns the alarms for the response, and the table change to write. Activating an
+    /// alarm that is already raised returns it again. Deactivating an alarm that is not raised returns no
+    /// alarm, and neither does an unknown action.
     pub(crate) fn apply(&mut self, request: &AlarmRequest) -> (Vec<AlarmMember>, Option<TableOp>) {
         let one = AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let key = (one.alarm, one.member_id);

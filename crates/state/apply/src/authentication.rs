@@ -11,7 +11,9 @@ use crate::rejection::Rejection;
 use crate::reply::AuthReply;
 
 impl Machine {
-    /// etcd 3.4 logs passwords in plain text. If `command` has such a password, replaces it by its hash, with a salt that derives from the request `id` and the applied index. Hashing is slow, so it is skipped for a command that will be rejected.
+    /// etcd 3.4 logs passwords in plain text. If `command` has such a password, replaces it by its hash, with
+    /// a salt that derives from the request `id` and the applied index. Hashing is slow, so it is skipped for
+    /// a command that will be rejected.
     pub(crate) fn hash_plain_password(&self, command: &mut Authentication, id: u64) {
         let exists = |name: &str| self.auth.read(|store| store.has_user(name));
         let (password, hashed) = match command {
@@ -28,7 +30,8 @@ impl Machine {
         auth::hash_plain_password(password, hashed, [id, self.applied().0.0]);
     }
 
-    /// Applies a command about users, roles or logins. `now` only sets the expiry of a token, which is kept in memory.
+    /// Applies a command about users, roles or logins. `now` only sets the expiry of a token, which is kept
+    /// in memory.
     pub(crate) fn authenticate(
         &mut self,
         command: Authentication,
@@ -80,7 +83,8 @@ impl Machine {
         Ok(reply?)
     }
 
-    /// Assigns a simple token to its user. The member that received the request checked the password and generated the token's random part.
+    /// Assigns a simple token to its user. The member that received the request checked the password and
+    /// generated the token's random part.
     fn token(
         &mut self,
         request: &InternalAuthenticateRequest,
@@ -103,7 +107,8 @@ impl Machine {
     }
 }
 
-/// Returns a function that maps the result of a change of `user` to the tokens to revoke: the user's tokens on success, and none on failure.
+/// Returns a function that maps the result of a change of `user` to the tokens to revoke: the user's tokens
+/// on success, and none on failure.
 fn revocation_of<'a>(user: &'a str) -> impl FnOnce(&Result<(), Error>) -> Revocation<'a> {
     move |changed| if changed.is_ok() { Revocation::TokensOf(user) } else { Revocation::Nothing }
 }

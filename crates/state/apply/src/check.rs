@@ -1,6 +1,7 @@
 //! Validates requests before they are proposed or served, independent of the state.
 //!
-//! The order of checks and the errors are etcd 3.7.1's. etcd 3.5.1 ignores unknown sort orders and targets, and has no `RangeStream`.
+//! The order of checks and the errors are etcd 3.7.1's. etcd 3.5.1 ignores unknown sort orders and targets,
+//! and has no `RangeStream`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
@@ -26,8 +27,8 @@ pub fn range(request: &RangeRequest) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a streamed range, which must have no revision filters, and no sort order other than ascending keys. As in etcd, a
-/// sort target without an order is allowed.
+/// Checks a streamed range, which must have no revision filters, and no sort order other than ascending keys.
+/// As in etcd, a sort target without an order is allowed.
 ///
 /// # Errors
 /// Those of [`range`], then [`Rejection::StreamOrder`], [`Rejection::StreamFilter`].
@@ -115,7 +116,8 @@ impl<'a> Writes<'a> {
     /// Two puts of one key conflict, and so do a put and a deletion of its key; two deletions do not. The
     /// branches of a nested transaction exclude each other, so they may write the same key.
     ///
-    /// A deletion in a nested transaction conflicts with puts of later nested transactions and of its parent, but not with puts of earlier nested transactions, as in etcd.
+    /// A deletion in a nested transaction conflicts with puts of later nested transactions and of its parent,
+    /// but not with puts of earlier nested transactions, as in etcd.
     fn of(ops: &'a [RequestOp]) -> Result<Self, Rejection> {
         let mut writes = Writes::default();
         for op in ops {

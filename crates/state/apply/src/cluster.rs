@@ -1,6 +1,8 @@
 //! The members of the cluster and its version.
 //!
-//! Both are in one value in memory, [`Cluster`], which only the applying thread changes. Each change returns the rows that make it durable in the same batch. The raft configuration is part of that value, so that it can be checked against the member list.
+//! Both are in one value in memory, [`Cluster`], which only the applying thread changes. Each change returns
+//! the rows that make it durable in the same batch. The raft configuration is part of that value, so that it
+//! can be checked against the member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +30,9 @@ pub struct Cluster {
     pub members: BTreeMap<u64, Member>,
     /// The ids of removed members, which must not be used again.
     pub removed: BTreeSet<u64>,
-    /// The members that were removed for a repair and return under a new ID, by their former IDs. A member that ran etcd or an earlier release at the time lacks this record, so consistency checks between members must ignore it.
+    /// The members that were removed for a repair and return under a new ID, by their former IDs. A member
+    /// that ran etcd or an earlier release at the time lacks this record, so consistency checks between
+    /// members must ignore it.
     pub repairs: BTreeMap<u64, Repair>,
     /// The cluster version, as `major.minor.patch`; `None` until the first leader has set it.
     pub version: Option<String>,
@@ -36,16 +40,19 @@ pub struct Cluster {
     pub downgrade: Option<Downgrade>,
     /// The raft configuration.
     pub conf_state: ConfState,
-    /// The incarnation and the fence. Members that ran etcd may lack them, so consistency checks between members must ignore them.
+    /// The incarnation and the fence. Members that ran etcd may lack them, so consistency checks between
+    /// members must ignore them.
     pub lineage: Lineage,
     /// Tenants and compaction floors. Consistency checks between members must ignore them too.
     pub tenancy: Tenancy,
-    /// Where the backups are, and how they are protected. Consistency checks between members must ignore this record too.
+    /// Where the backups are, and how they are protected. Consistency checks between members must ignore this
+    /// record too.
     pub backups: backups::Record,
 }
 
 impl Cluster {
-    /// The version of the storage layout, which follows the cluster version. It is 3.5.0 for cluster versions before 3.6, which store none.
+    /// The version of the storage layout, which follows the cluster version. It is 3.5.0 for cluster versions
+    /// before 3.6, which store none.
     pub fn storage_version(&self) -> &str {
         self.version.as_deref().filter(|version| stores_storage_version(version)).unwrap_or("3.5.0")
     }
@@ -152,7 +159,9 @@ impl Cluster {
         ))
     }
 
-    /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of etcd store a promoted member as a learner, or keep the row of a removed member. Returns the changes of the tables.
+    /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of
+    /// etcd store a promoted member as a learner, or keep the row of a removed member. Returns the changes of
+    /// the tables.
     ///
     /// # Errors
     /// A member of the configuration has no record.
@@ -177,7 +186,8 @@ impl Cluster {
     /// Applies a configuration change.
     ///
     /// # Errors
-    /// The first check that fails, in etcd's order, with raft's own checks last. The cluster is unchanged then.
+    /// The first check that fails, in etcd's order, with raft's own checks last. The cluster is unchanged
+    /// then.
     pub(crate) fn change(&mut self, change: &ConfChange) -> Result<Vec<TableOp>, ChangeError> {
         let id = change.change.node.0;
         if self.removed.contains(&id) {
@@ -238,7 +248,8 @@ impl Cluster {
     /// learners.
     ///
     /// The limit is a flag of each member. It is not checked when entries are applied, because members with
-    /// different flags would get different configurations. etcd does check it then: see [`crate::UndecidedConfChanges`].
+    /// different flags would get different configurations. etcd does check it then: see
+    /// [`crate::UndecidedConfChanges`].
     ///
     /// # Errors
     /// The rejection that applying the change would return, or [`Rejection::TooManyLearners`].
@@ -273,7 +284,8 @@ impl Cluster {
             return Err(Rejection::MemberExists.into());
         }
         self.check_urls(id, &new.peer_urls)?;
-        // The context must describe the member of the change, with the same role (voter or learner). Raft uses id 0 for "no node".
+        // The context must describe the member of the change, with the same role (voter or learner). Raft
+        // uses id 0 for "no node".
         if id == 0 || new.id != id || new.is_learner != (kind == ChangeKind::AddLearnerNode) {
             return Err(ChangeError::CONTRADICTION);
         }
@@ -345,7 +357,8 @@ pub(crate) fn removed_row(id: u64) -> TableOp {
 pub(crate) enum ChangeError {
     /// All members reject it.
     Rejected(Rejection),
-    /// This version of Cairn cannot interpret the change, so the member must stop. The text describes the change.
+    /// This version of Cairn cannot interpret the change, so the member must stop. The text describes the
+    /// change.
     NotUnderstood(&'static str),
 }
 
@@ -362,7 +375,8 @@ impl From<Rejection> for ChangeError {
     }
 }
 
-/// Checks that this build of Cairn supports the cluster version `version`. It cannot interpret the entries and rows of a later cluster version.
+/// Checks that this build of Cairn supports the cluster version `version`. It cannot interpret the entries
+/// and rows of a later cluster version.
 ///
 /// # Errors
 /// The version is malformed, or later than the supported one.
@@ -384,7 +398,8 @@ fn number(version: &str) -> Option<(u64, u64)> {
     parts.next().zip(parts.next())
 }
 
-/// Whether a cluster with this version stores a storage version, as etcd does since 3.6. The storage version then equals the cluster version.
+/// Whether a cluster with this version stores a storage version, as etcd does since 3.6. The storage version
+/// then equals the cluster version.
 pub(crate) fn stores_storage_version(version: &str) -> bool {
     is_version(version) && number(version) >= Some((3, 6))
 }

@@ -1,6 +1,9 @@
 //! Decodes the commands in log entries.
 //!
-//! All members must apply an entry in the same way. So an entry that this version cannot read is not rejected: the member stops with a description of the entry (etcd panics in that case). This does not happen in a cluster with a supported version, because later versions propose new commands only when all members support them. Unknown fields of known requests are ignored, as in etcd.
+//! All members must apply an entry in the same way. So an entry that this version cannot read is not
+//! rejected: the member stops with a description of the entry (etcd panics in that case). This does not
+//! happen in a cluster with a supported version, because later versions propose new commands only when all
+//! members support them. Unknown fields of known requests are ignored, as in etcd.
 
 use std::sync::Arc;
 
@@ -96,7 +99,9 @@ impl Command {
         }
     }
 
-    /// Whether a fenced cluster refuses the command. It refuses changes of keys, leases, tenants and users, which the promoted replica would miss. It also refuses a downgrade, which would admit older members that ignore the fence.
+    /// Whether a fenced cluster refuses the command. It refuses changes of keys, leases, tenants and users,
+    /// which the promoted replica would miss. It also refuses a downgrade, which would admit older members
+    /// that ignore the fence.
     pub(crate) fn is_stopped_by_fence(&self) -> bool {
         use Authentication as A;
         match self {
@@ -206,7 +211,8 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     Ok(Request { id, caller, command })
 }
 
-/// Decodes one of Cairn's own commands, which are protobuf fields that etcd does not define. `None` if `data` has no such command.
+/// Decodes one of Cairn's own commands, which are protobuf fields that etcd does not define. `None` if `data`
+/// has no such command.
 fn extension(data: &[u8]) -> Option<Command> {
     let LogExtension { state, fence } = LogExtension::decode(data).ok()?;
     if let Some(change) = fence.filter(|change| FenceAction::try_from(change.action).is_ok()) {

@@ -11,7 +11,8 @@ use mvcc::{KeyRange, RangeQuery};
 use crate::read::Reader;
 use crate::rejection::ReadFailure;
 
-/// How many keys a comparison of values reads at once. It reads in batches, because all values of a range may not fit into memory.
+/// How many keys a comparison of values reads at once. It reads in batches, because all values of a range may
+/// not fit into memory.
 const KEYS_PER_BATCH: i64 = 128;
 
 /// Whether all comparisons hold, each for every key of its range.
@@ -24,7 +25,8 @@ pub(crate) fn all(reader: &impl Reader, compares: &[Compare]) -> Result<bool, Re
     Ok(true)
 }
 
-/// Whether one comparison holds for every key in its range. If the range has no keys, a comparison of values fails, and any other comparison is made against zero.
+/// Whether one comparison holds for every key in its range. If the range has no keys, a comparison of values
+/// fails, and any other comparison is made against zero.
 fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     // The index holds everything but values.
     let needs_value = CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value);
@@ -90,8 +92,8 @@ fn holds_for_key(compare: &Compare, kv: &KeyValue) -> bool {
     accepted(compare).contains(order)
 }
 
-/// For a comparison of numbers: the position of its target among version, create revision, mod revision and lease, and the
-/// number to compare it with. A missing number counts as zero.
+/// For a comparison of numbers: the position of its target among version, create revision, mod revision and
+/// lease, and the number to compare it with. A missing number counts as zero.
 fn number(compare: &Compare) -> Option<(usize, i64)> {
     Some(match (CompareTarget::try_from(compare.target).ok()?, compare.target_union.as_ref()) {
         (CompareTarget::Version, Some(&TargetUnion::Version(version))) => (0, version),
@@ -106,7 +108,8 @@ fn number(compare: &Compare) -> Option<(usize, i64)> {
     })
 }
 
-/// Whether a comparison holds if the key's field is less than, equal to, or greater than the operand, in this order.
+/// Whether a comparison holds if the key's field is less than, equal to, or greater than the operand, in this
+/// order.
 struct Accepted([bool; 3]);
 
 impl Accepted {

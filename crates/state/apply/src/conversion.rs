@@ -1,6 +1,11 @@
 //! Converts the state in etcd's own data directory into Cairn's.
 //!
-//! etcd's database holds keys, leases, users and alarms at its consistent index. It does not hold the members reliably: up to 3.5, etcd keeps them in its v2 store, which is in memory, in the snapshots beside the database, and in the log. So [`Membership`] begins with such a snapshot, or with the first entry of the log, and applies the log up to the database's index. The log also has changes that etcd refused. What the database does record about the members ([`StoredMembers`]) shows which changes these were, and must agree with the result.
+//! etcd's database holds keys, leases, users and alarms at its consistent index. It does not hold the members
+//! reliably: up to 3.5, etcd keeps them in its v2 store, which is in memory, in the snapshots beside the
+//! database, and in the log. So [`Membership`] begins with such a snapshot, or with the first entry of the
+//! log, and applies the log up to the database's index. The log also has changes that etcd refused. What the
+//! database does record about the members ([`StoredMembers`]) shows which changes these were, and must agree
+//! with the result.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
@@ -23,9 +28,11 @@ use crate::{v2, v2_store};
 /// What etcd's database records about the members.
 #[derive(Clone, Debug, Default)]
 pub struct StoredMembers {
-    /// The buckets `members` and `members_removed`. Up to 3.5 they can have former members, and the wrong role of a current member.
+    /// The buckets `members` and `members_removed`. Up to 3.5 they can have former members, and the wrong
+    /// role of a current member.
     rows: Cluster,
-    /// Raft's configuration, which etcd stores since 3.5. After a restore it remains the old cluster's configuration, until the members change.
+    /// Raft's configuration, which etcd stores since 3.5. After a restore it remains the old cluster's
+    /// configuration, until the members change.
     conf_state: Option<ConfState>,
     /// The member runs with `--max-learners=0`.
     forbids_learners: bool,
@@ -76,19 +83,23 @@ impl StoredMembers {
         role(self.conf_state.as_ref().unwrap_or(&self.rows.conf_state)).unwrap_or(other)
     }
 
-    /// Whether the database proves that etcd never added this member: it has raft's configuration, and neither that nor the buckets mention the ID.
+    /// Whether the database proves that etcd never added this member: it has raft's configuration, and
+    /// neither that nor the buckets mention the ID.
     fn never_had(&self, id: u64) -> bool {
         self.conf_state.is_some()
             && self.evidence(id) == Evidence::Absent
             && !self.rows.members.contains_key(&id)
     }
 
-    /// Whether raft's stored configuration has this ID as a learner. A voter never becomes a learner again, so etcd must have refused every promotion of it in the log so far. Before 3.5.31 and 3.6.12, etcd refuses a promotion if the learner's peer URL was updated.
+    /// Whether raft's stored configuration has this ID as a learner. A voter never becomes a learner again,
+    /// so etcd must have refused every promotion of it in the log so far. Before 3.5.31 and 3.6.12, etcd
+    /// refuses a promotion if the learner's peer URL was updated.
     fn has_learner(&self, id: u64) -> bool {
         self.conf_state.as_ref().is_some_and(|conf| conf.learners.contains(&NodeId(id)))
     }
 
-    /// Whether raft has this ID as a learner while its row lists it as a voter. That is the trace of the update that makes etcd refuse a promotion: see [`Self::has_learner`].
+    /// Whether raft has this ID as a learner while its row lists it as a voter. That is the trace of the
+    /// update that makes etcd refuse a promotion: see [`Self::has_learner`].
     fn lists_learner_as_voter(&self, id: u64) -> bool {
         self.has_learner(id) && self.rows.members.get(&id).is_some_and(|row| !row.is_learner)
     }
@@ -100,7 +111,8 @@ impl StoredMembers {
 pub struct Membership {
     cluster: Cluster,
     undecided_conf_changes: UndecidedConfChanges,
-    /// The term of the last entry that has changed the members. The entries that add the initial members have term 1, and every leader has a higher term.
+    /// The term of the last entry that has changed the members. The entries that add the initial members have
+    /// term 1, and every leader has a higher term.
     changed_in: Option<Term>,
 }
 
@@ -113,7 +125,8 @@ impl Membership {
         Some(Membership { cluster, ..Membership::default() })
     }
 
-    /// Applies the next entry, which is at or below the database's index. Returns true if the entry is [undecided](UndecidedConfChanges), or if etcd has refused what Cairn would apply.
+    /// Applies the next entry, which is at or below the database's index. Returns true if the entry is
+    /// [undecided](UndecidedConfChanges), or if etcd has refused what Cairn would apply.
     ///
     /// # Errors
     /// A configuration change that this version cannot read.
@@ -132,7 +145,8 @@ impl Membership {
         Ok(is_undecided || correction.is_some())
     }
 
-    /// Applies the next entry, which is above the database's index, as etcd would with this limit on learners. Returns the entry that must replace it in Cairn's log, if any.
+    /// Applies the next entry, which is above the database's index, as etcd would with this limit on
+    /// learners. Returns the entry that must replace it in Cairn's log, if any.
     ///
     /// # Errors
     /// As [`Membership::follow`].
@@ -144,13 +158,16 @@ impl Membership {
     ) -> Result<Option<Entry>, Failure> {
         let query_evidence = |id| match stored.evidence(id) {
             Evidence::Absent => Evidence::Limit(max_learners),
-            // The database may already show the outcome, since etcd 3.4 changes its members without advancing the database's index.
+            // The database may already show the outcome, since etcd 3.4 changes its members without advancing
+            // the database's index.
             evidence => evidence,
         };
         self.follow_with(entry, |_| max_learners > 0, query_evidence, |id| stored.lists_learner_as_voter(id))
     }
 
-    /// Applies an entry, corrected if necessary, and returns the correction. The three callbacks take a member ID: whether etcd may have allowed a first learner, what etcd shows about the ID, and whether etcd refuses to promote it.
+    /// Applies an entry, corrected if necessary, and returns the correction. The three callbacks take a
+    /// member ID: whether etcd may have allowed a first learner, what etcd shows about the ID, and whether
+    /// etcd refuses to promote it.
     fn follow_with(
         &mut self,
         entry: &Entry,
@@ -199,14 +216,16 @@ impl Membership {
     /// Checks the members at the index of the database against its configuration.
     ///
     /// # Errors
-    /// The replayed and the stored configuration differ, and it is not known which one etcd uses. The message lists both.
+    /// The replayed and the stored configuration differ, and it is not known which one etcd uses. The message
+    /// lists both.
     pub fn confirmed(self, stored: &StoredMembers) -> Result<Membership, ConfigurationMismatch> {
         let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.changed_in.is_some()) else {
             return Ok(self);
         };
         let replayed = describe(&self.cluster.conf_state);
         let recorded = describe(conf_state);
-        // A restore writes the entries of the initial members and the rows, but leaves the old cluster's configuration.
+        // A restore writes the entries of the initial members and the rows, but leaves the old cluster's
+        // configuration.
         let is_restored = self.changed_in == Some(Term(1)) && replayed == describe(&stored.rows.conf_state);
         if replayed == recorded || is_restored {
             return Ok(self);
@@ -250,7 +269,8 @@ fn describe(conf_state: &ConfState) -> String {
     format!("the voters [{}] and the learners [{}]", list(&conf_state.voters), list(&conf_state.learners))
 }
 
-/// Whether an entry is a request of the v2 API, which etcd writes up to 3.5. etcd 3.7 and later stop when they encounter such an entry.
+/// Whether an entry is a request of the v2 API, which etcd writes up to 3.5. etcd 3.7 and later stop when
+/// they encounter such an entry.
 pub fn is_v2(entry: &Entry) -> bool {
     let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
     is_request
@@ -290,12 +310,14 @@ pub fn convert_from_etcd(
         }
         (None, None) => {}
     }
-    // The row of a canceled downgrade is deleted. Cairn would read it as the operator's consent to raise the cluster version.
+    // The row of a canceled downgrade is deleted. Cairn would read it as the operator's consent to raise the
+    // cluster version.
     let downgrade = incoming.table_get(Table::Cluster, DOWNGRADE)?;
     if downgrade.and_then(|json| from_json::<Downgrade>(&json)).is_some_and(|downgrade| !downgrade.enabled) {
         ops.push(TableOp::delete(Table::Cluster, DOWNGRADE.to_vec()));
     }
-    // A lineage row from an earlier period under Cairn is stale: etcd has kept it without updating it, perhaps across a restore.
+    // A lineage row from an earlier period under Cairn is stale: etcd has kept it without updating it,
+    // perhaps across a restore.
     if incoming.table_get(Table::Cluster, crate::extensions::lineage::ROW)?.is_some() {
         ops.push(TableOp::delete(Table::Cluster, crate::extensions::lineage::ROW));
     }

@@ -1,4 +1,5 @@
-//! The replicated state of Cairn's own features, which etcd lacks. A cluster with default settings does not depend on it for durability or linearizability.
+//! The replicated state of Cairn's own features, which etcd lacks. A cluster with default settings does not
+//! depend on it for durability or linearizability.
 
 pub mod backups;
 pub(crate) mod lineage;

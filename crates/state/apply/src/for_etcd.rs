@@ -1,4 +1,5 @@
-//! Translates a member's state and the rest of its log for an export to etcd, which knows neither floors nor fences.
+//! Translates a member's state and the rest of its log for an export to etcd, which knows neither floors nor
+//! fences.
 //!
 //! | in Cairn | for etcd |
 //! |---|---|
@@ -6,8 +7,8 @@
 //! | an entry that raises a floor | a compaction |
 //! | an entry that changes the fence, or that a fence refuses | an empty entry |
 //!
-//! The result of the whole log does not depend on how much of it the state has applied. So members that are translated at different
-//! positions reach the same compacted revision and the same hashes.
+//! The result of the whole log does not depend on how much of it the state has applied. So members that are
+//! translated at different positions reach the same compacted revision and the same hashes.
 
 use api::etcdserverpb::CompactionRequest;
 use api::raft_request;
@@ -25,7 +26,8 @@ use crate::snapshot::StateSnapshot;
 /// What the operator should know about a translated state.
 #[derive(Debug)]
 pub struct Translated {
-    /// The fence at the end of the log. The exported state accepts writes nevertheless, since etcd has no fences.
+    /// The fence at the end of the log. The exported state accepts writes nevertheless, since etcd has no
+    /// fences.
     pub fence: Option<Fence>,
     /// Whether floors became compactions, so that the export lacks history that the cluster still keeps.
     pub compacts: bool,
@@ -33,7 +35,8 @@ pub struct Translated {
     pub is_alone: bool,
 }
 
-/// Translates the snapshot `state`, and the `entries` that follow it in place. Only the snapshot's output changes, and not the member's store.
+/// Translates the snapshot `state`, and the `entries` that follow it in place. Only the snapshot's output
+/// changes, and not the member's store.
 ///
 /// # Errors
 /// The store failed.

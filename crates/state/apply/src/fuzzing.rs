@@ -1,7 +1,8 @@
 //! Applies commands and installs states made of arbitrary bytes, for fuzz targets and for the tests that
 //! replay their corpus.
 //!
-//! Every member applies each command in the log, and again after a restart, so a command that causes a panic would stop a cluster permanently. Every entry must have an outcome or a documented failure.
+//! Every member applies each command in the log, and again after a restart, so a command that causes a panic
+//! would stop a cluster permanently. Every entry must have an outcome or a documented failure.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -24,13 +25,16 @@ const FIELDS: [u32; 39] = [
     1104, 1105, 1106, 1107, 1200, 1201, 1202, 1203, 1204, 1300, 1301, 1302, 9900,
 ];
 
-/// The field numbers of the requests that are validated before they are proposed: range, put, deletion and transaction.
+/// The field numbers of the requests that are validated before they are proposed: range, put, deletion and
+/// transaction.
 const VALIDATED: std::ops::RangeInclusive<u32> = 3..=6;
 
 /// Maximum number of operations in a transaction: `--max-txn-ops`.
 const MAX_TXN_OPS: usize = 128;
 
-/// Applies the entries in `script`. Each entry is a byte for its kind, a byte for its length, and its data. Installing the resulting state on another machine is slow, so it is done only if the script's length is a multiple of eight.
+/// Applies the entries in `script`. Each entry is a byte for its kind, a byte for its length, and its data.
+/// Installing the resulting state on another machine is slow, so it is done only if the script's length is a
+/// multiple of eight.
 ///
 /// # Panics
 /// If an entry violates an invariant.
@@ -74,7 +78,8 @@ pub fn commands(mut script: &[u8]) {
     }
 }
 
-/// Wraps `bytes` as field `field` of an `InternalRaftRequest`. `None` if a member would refuse to propose the request.
+/// Wraps `bytes` as field `field` of an `InternalRaftRequest`. `None` if a member would refuse to propose the
+/// request.
 fn request(field: u32, bytes: &[u8]) -> Option<Vec<u8>> {
     if VALIDATED.contains(&field) && !is_valid(field, bytes) {
         return None;
@@ -159,7 +164,9 @@ pub fn state(mut script: &[u8]) {
     }
 }
 
-/// Makes a row of the bucket `key`. If `key` has three bytes, they give the main revision, the sub revision and the tombstone flag of a well-formed row, so that the fuzzer finds valid rows easily. Any other input is used unchanged.
+/// Makes a row of the bucket `key`. If `key` has three bytes, they give the main revision, the sub revision
+/// and the tombstone flag of a well-formed row, so that the fuzzer finds valid rows easily. Any other input
+/// is used unchanged.
 fn row(key: &[u8], value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match key {
         [main, sub, mark] => {

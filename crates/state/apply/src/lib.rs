@@ -11,7 +11,9 @@
 //! rejection is an outcome like any other: the applied index moves. A [`Failure`] is local to one member,
 //! such as a disk error, and stops that member.
 //!
-//! The space quota is a flag of each member and therefore must not affect the state. A command above the quota takes effect; its response is an error, and the member raises an alarm through the log, which then stops such commands on all members.
+//! The space quota is a flag of each member and therefore must not affect the state. A command above the
+//! quota takes effect; its response is an error, and the member raises an alarm through the log, which then
+//! stops such commands on all members.
 //!
 //! # Steps of an entry
 //!
@@ -21,7 +23,9 @@
 //!                            └────────── rejection ◄────────┘    (and the index moves in every case)
 //! ```
 //!
-//! [`Machine::seal`] closes (*seals*) a batch of entries: its rows and table changes reach the disk together with the index of its last entry, in one transaction. After a crash the machine opens at that index, and the log is applied from there.
+//! [`Machine::seal`] closes (*seals*) a batch of entries: its rows and table changes reach the disk together
+//! with the index of its last entry, in one transaction. After a crash the machine opens at that index, and
+//! the log is applied from there.
 //!
 //! # A transaction, by example
 //!
@@ -37,10 +41,14 @@
 //! # Terms
 //!
 //! - A *row* is an entry of one of the backend's *tables*, which are etcd's buckets.
-//! - A *replica* copies a cluster without being a member. Its *promotion* makes it the first member of a new cluster. The old cluster is then *fenced*: it refuses writes.
-//! - An *incarnation* is a random number that distinguishes clusters with the same cluster ID. A *forced start* is one with `--force-new-cluster`.
-//! - A *tenant* is a key prefix with its own quota. A *floor* is the revision up to which a client sees history as compacted, while `--keep-history` still retains it.
-//! - A *repair* replaces a member's corrupt data. A *conversion* rewrites etcd's data directory in Cairn's format.
+//! - A *replica* copies a cluster without being a member. Its *promotion* makes it the first member of a new
+//!   cluster. The old cluster is then *fenced*: it refuses writes.
+//! - An *incarnation* is a random number that distinguishes clusters with the same cluster ID. A *forced
+//!   start* is one with `--force-new-cluster`.
+//! - A *tenant* is a key prefix with its own quota. A *floor* is the revision up to which a client sees
+//!   history as compacted, while `--keep-history` still retains it.
+//! - A *repair* replaces a member's corrupt data. A *conversion* rewrites etcd's data directory in Cairn's
+//!   format.
 //! - The *lessor* holds the leases, as in etcd.
 //! - `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it.
 //!

@@ -1,6 +1,9 @@
 //! The records in the response to a command: listed while it is executed, and read afterwards.
 //!
-//! A short command can request the whole store many times, and every member executes it, also when it replays its WAL. So executing only finds the records in the index, and never waits for the disk to list them. The response is a [`LongBody`], and only the member that serves the client reads its records: at once if they are short, and otherwise while it sends them.
+//! A short command can request the whole store many times, and every member executes it, also when it replays
+//! its WAL. So executing only finds the records in the index, and never waits for the disk to list them. The
+//! response is a [`LongBody`], and only the member that serves the client reads its records: at once if they
+//! are short, and otherwise while it sends them.
 //!
 //! Every range, put and deletion has one slot for records, numbered in the order of execution.
 
@@ -16,7 +19,8 @@ use crate::read::Reader;
 use crate::rejection::ReadFailure;
 use crate::reply::{Body, Reply};
 
-/// Records of up to this many bytes in total are read at once, without reserving memory in the member's budget.
+/// Records of up to this many bytes in total are read at once, without reserving memory in the member's
+/// budget.
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Collects the lists of one response.
@@ -24,13 +28,15 @@ pub(crate) struct Lists {
     /// The lists that are not empty, with their slots.
     lists: Vec<(usize, RecordList)>,
     slots: usize,
-    /// The size that the response would have with all records read and decoded. If it exceeds `limit`, the response is an error.
+    /// The size that the response would have with all records read and decoded. If it exceeds `limit`, the
+    /// response is an error.
     size: usize,
     limit: usize,
 }
 
 impl Lists {
-    /// For a single range, put or deletion. Such a request lists each record at most once, so its response needs no limit.
+    /// For a single range, put or deletion. Such a request lists each record at most once, so its response
+    /// needs no limit.
     pub(crate) fn unlimited() -> Lists {
         Lists { lists: Vec::new(), slots: 0, size: 0, limit: usize::MAX }
     }
@@ -44,7 +50,8 @@ impl Lists {
         self.slots += 1;
     }
 
-    /// Fills the next slot, and returns `count` and `more` of the query. Does nothing once the limit is exceeded.
+    /// Fills the next slot, and returns `count` and `more` of the query. Does nothing once the limit is
+    /// exceeded.
     pub(crate) fn select(
         &mut self,
         reader: &impl Reader,
@@ -62,7 +69,8 @@ impl Lists {
         Ok((selected.count, selected.more))
     }
 
-    /// Adds the lists to their response. Call it after the commit, when the command's own writes are in the store.
+    /// Adds the lists to their response. Call it after the commit, when the command's own writes are in the
+    /// store.
     pub(crate) fn complete(self, body: Body) -> Body {
         if self.size > self.limit {
             return Body::TooLarge;
@@ -76,7 +84,8 @@ impl Lists {
 }
 
 impl Reply {
-    /// Reads the records into the response if they are short. They stay unread if they are not cached and the caller [must not wait for the disk](mvcc::without_waiting).
+    /// Reads the records into the response if they are short. They stay unread if they are not cached and the
+    /// caller [must not wait for the disk](mvcc::without_waiting).
     ///
     /// # Errors
     /// When the backend fails.

@@ -1,4 +1,5 @@
-//! Checks whether a database and a WAL belong to the same history. Each flush of the database records the ID of the last applied request ([`LogPosition`]), and the WAL must have the same request at that position.
+//! Checks whether a database and a WAL belong to the same history. Each flush of the database records the ID
+//! of the last applied request ([`LogPosition`]), and the WAL must have the same request at that position.
 
 use backend::LogPosition;
 use raft::Entry;

@@ -196,7 +196,9 @@ impl Machine {
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));
         if entry.kind == EntryKind::ConfChange && applied.outcome.is_err() {
-            // This member rejected a change that another member may have applied, for example one that was converted from etcd. Their running sums would then differ, so the sum restarts. The checksum of the state still shows whether the member lists are equal.
+            // This member rejected a change that another member may have applied, for example one that was
+            // converted from etcd. Their running sums would then differ, so the sum restarts. The checksum of
+            // the state still shows whether the member lists are equal.
             self.sums.restart_running_sum(entry.index);
         }
         Ok(applied)
@@ -215,7 +217,8 @@ impl Machine {
         self.backend.seal(Seal { index, term, conf_state, last_request: self.last_request, ops });
     }
 
-    /// After a snapshot was installed, replaces the in-memory state except for keys and leases, which the caller has replaced.
+    /// After a snapshot was installed, replaces the in-memory state except for keys and leases, which the
+    /// caller has replaced.
     pub(crate) fn reset(
         &mut self,
         meta: &SnapshotMeta,

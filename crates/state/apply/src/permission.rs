@@ -1,8 +1,13 @@
 //! The permissions that a request needs: one function lists them, another checks the list.
 //!
-//! The same lists apply to commands in the log and to reads that bypass the log. The list of a transaction has its comparisons and both branches, nested transactions included, whichever branch will run: a caller who lacks one of these permissions must learn nothing from the others. The order is etcd's, since the first missing permission is the reported error.
+//! The same lists apply to commands in the log and to reads that bypass the log. The list of a transaction
+//! has its comparisons and both branches, nested transactions included, whichever branch will run: a caller
+//! who lacks one of these permissions must learn nothing from the others. The order is etcd's, since the
+//! first missing permission is the reported error.
 //!
-//! The list covers the indirect ways to access keys, which are known gaps in etcd's checks: a put or deletion that returns the previous pair also reads; a comparison reads its whole range; nested transactions count; a put with a lease needs permission for all keys of the lease, because revoking the lease deletes them.
+//! The list covers the indirect ways to access keys, which are known gaps in etcd's checks: a put or deletion
+//! that returns the previous pair also reads; a comparison reads its whole range; nested transactions count;
+//! a put with a lease needs permission for all keys of the lease, because revoking the lease deletes them.
 
 use std::sync::Arc;
 
@@ -31,13 +36,15 @@ pub enum Need<'a> {
     Role(&'a str),
 }
 
-/// The permissions that a command needs when it is applied. As in etcd, some commands need none here, because the proposing member has checked the permissions, or because only members send them.
+/// The permissions that a command needs when it is applied. As in etcd, some commands need none here, because
+/// the proposing member has checked the permissions, or because only members send them.
 pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
     match command {
         Command::Range(request) => vec![range(request)],
         Command::Put(request) => put(request),
         Command::DeleteRange(request) => {
-            // The order decides which error is returned. For a single deletion etcd checks the write permission first, and in a transaction the read permission.
+            // The order decides which error is returned. For a single deletion etcd checks the write
+            // permission first, and in a transaction the read permission.
             let mut needs = delete_range(request);
             needs.reverse();
             needs
@@ -173,7 +180,8 @@ fn lease(
     if auth.read(|store| store.check_root(caller)).is_ok() {
         return Ok(());
     }
-    // The keys of the lease are not checked one by one: `next_denied` returns the end of the permitted range that contains the key, and the search continues there.
+    // The keys of the lease are not checked one by one: `next_denied` returns the end of the permitted range
+    // that contains the key, and the search continues there.
     let mut unchecked = Some(Bytes::new());
     while let Some(key) = unchecked.and_then(|from| lessor.lock().first_key_from(id, &from)) {
         unchecked = auth.read(|store| store.next_denied(caller, access, &key))?;

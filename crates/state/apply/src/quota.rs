@@ -1,6 +1,9 @@
 //! The space quota of a member.
 //!
-//! The quota is checked twice. The member that receives a request refuses it if the quota is exceeded. The quota is checked again when the command is applied, because other requests were proposed at the same time. Then the command takes effect in any case, or members with different quotas would diverge; the response is an error, and the member raises an alarm.
+//! The quota is checked twice. The member that receives a request refuses it if the quota is exceeded. The
+//! quota is checked again when the command is applied, because other requests were proposed at the same time.
+//! Then the command takes effect in any case, or members with different quotas would diverge; the response is
+//! an error, and the member raises an alarm.
 //!
 //! Only bytes in use count, not free space in the file.
 
@@ -51,7 +54,9 @@ impl Quota {
 /// The maximum length of the key and of the value in a transaction that [`is_counter_update`] recognizes.
 pub(crate) const MAX_COUNTER: usize = 64;
 
-/// Whether a transaction only updates a counter: it puts a short number on condition of that key's version. kube-apiserver does so before each compaction. Such a transaction is exempt from the quota, or a full store would never be compacted.
+/// Whether a transaction only updates a counter: it puts a short number on condition of that key's version.
+/// kube-apiserver does so before each compaction. Such a transaction is exempt from the quota, or a full
+/// store would never be compacted.
 pub fn is_counter_update(request: &TxnRequest) -> bool {
     let TxnRequest { compare, success, failure, .. } = request;
     let ([compare], [RequestOp { request: Some(Request::RequestPut(put)) }]) = (&compare[..], &success[..])

@@ -1,4 +1,5 @@
-//! The trait through which transactions read: [`Reader`]. A transaction in the log reads its own [`WriteTxn`], and a read-only transaction reads the store at a [`Pinned`] revision.
+//! The trait through which transactions read: [`Reader`]. A transaction in the log reads its own
+//! [`WriteTxn`], and a read-only transaction reads the store at a [`Pinned`] revision.
 
 use std::cell::Cell;
 
@@ -27,7 +28,8 @@ pub(crate) trait Reader {
     /// Whether `holds` is true for every key in a range, by the index alone.
     fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure>;
 
-    /// Reads one key, if it exists. If `stored` is false, only the metadata in the index is needed, and the result may lack the key and the value.
+    /// Reads one key, if it exists. If `stored` is false, only the metadata in the index is needed, and the
+    /// result may lack the key and the value.
     fn read_key(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
 }
 

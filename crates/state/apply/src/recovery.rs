@@ -1,6 +1,9 @@
-//! Decides whether and how the history of a cluster may be replaced or continued elsewhere. One table covers all five such operations ([`RecoveryKind`]).
+//! Decides whether and how the history of a cluster may be replaced or continued elsewhere. One table covers
+//! all five such operations ([`RecoveryKind`]).
 //!
-//! Each operation starts from a *chosen state*, such as a backup or one member's data. A *surviving write* is one that the chosen state lacks, but that exists elsewhere. The operation gathers its [`RecoveryFacts`], and does what [`decide`] returns. All five keep the same three properties:
+//! Each operation starts from a *chosen state*, such as a backup or one member's data. A *surviving write* is
+//! one that the chosen state lacks, but that exists elsewhere. The operation gathers its [`RecoveryFacts`],
+//! and does what [`decide`] returns. All five keep the same three properties:
 //!
 //! 1. No surviving write is dropped without the operator's explicit choice.
 //! 2. No client sees one revision with two meanings.
@@ -21,14 +24,16 @@ pub enum RecoveryKind {
     Export,
 }
 
-/// The surviving writes: those that the chosen state lacks, and that were found in a backup, a member or a replica.
+/// The surviving writes: those that the chosen state lacks, and that were found in a backup, a member or a
+/// replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Surviving {
     /// None are known.
     Nothing,
     /// The surviving writes are log entries that continue the chosen state.
     Entries,
-    /// Some surviving writes exist only within another full state. That state never replaces the chosen one automatically, since the operator may have chosen it to get rid of corruption.
+    /// Some surviving writes exist only within another full state. That state never replaces the chosen one
+    /// automatically, since the operator may have chosen it to get rid of corruption.
     State,
 }
 
@@ -41,14 +46,16 @@ pub struct RecoveryFacts {
     pub surviving: Surviving,
     /// The operator has chosen this state explicitly.
     pub is_explicit: bool,
-    /// The chosen state is known to have every acknowledged write. Either it belongs to a voter that was in every quorum and has lost no entries, or its source cluster has handed over to it.
+    /// The chosen state is known to have every acknowledged write. Either it belongs to a voter that was in
+    /// every quorum and has lost no entries, or its source cluster has handed over to it.
     pub has_every_write: bool,
     /// The chosen state is fenced: its cluster refuses writes in favour of another cluster.
     pub is_fenced: bool,
 }
 
 impl RecoveryFacts {
-    /// Whether the backups must be read before the decision. Backups that cannot be read may have writes that the chosen state lacks.
+    /// Whether the backups must be read before the decision. Backups that cannot be read may have writes that
+    /// the chosen state lacks.
     pub fn needs_backups(self) -> bool {
         !self.is_explicit && !self.has_every_write
     }
@@ -79,7 +86,8 @@ pub fn decide(facts: RecoveryFacts) -> RecoveryDecision {
         (Export, _) if facts.is_fenced && !facts.is_explicit          => RecoveryDecision::WouldLiftFence,
         (ForcedStart | Promotion, Entries) if protects_survivors                    => RecoveryDecision::TakeEntries,
         (_, Entries | State) if protects_survivors                                  => RecoveryDecision::WouldDropWrites,
-        // An export leaves the member in its cluster, and after an empty start clients expect revision 1, as in etcd.
+        // An export leaves the member in its cluster, and after an empty start clients expect revision 1, as
+        // in etcd.
         (Export | EmptyStart, _)                                      => RecoveryDecision::Continue,
         (ForcedStart, _) if planted::is("forced-revisions-reused")    => RecoveryDecision::Continue,
         (ForcedStart | Promotion, Nothing) if facts.has_every_write   => RecoveryDecision::Continue,

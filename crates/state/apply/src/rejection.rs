@@ -67,7 +67,8 @@ pub enum Rejection {
     ResponseTooLarge,
     /// The response to a read-only transaction would need too much memory.
     ReadTooLarge,
-    /// A command of etcd's that Cairn does not support, with its name. Such commands do not affect Cairn's state.
+    /// A command of etcd's that Cairn does not support, with its name. Such commands do not affect Cairn's
+    /// state.
     Unsupported(&'static str),
 }
 
@@ -266,7 +267,8 @@ impl From<auth::Error> for Rejection {
 }
 
 impl From<lease::Error> for Rejection {
-    /// Converts the error of an applied command. `Expired` and `NotPrimary` cannot occur there: only the leader's renewals return them, and applying does not depend on clocks.
+    /// Converts the error of an applied command. `Expired` and `NotPrimary` cannot occur there: only the
+    /// leader's renewals return them, and applying does not depend on clocks.
     fn from(error: lease::Error) -> Self {
         match error {
             lease::Error::NotFound | lease::Error::Expired | lease::Error::NotPrimary => {

@@ -22,7 +22,8 @@ pub type Outcome = Result<Reply, Rejection>;
 pub struct Reply {
     /// The revision for the response's header.
     pub revision: i64,
-    /// The response without its header. As in etcd, the responses nested in a transaction's response have headers with only the revision.
+    /// The response without its header. As in etcd, the responses nested in a transaction's response have
+    /// headers with only the revision.
     pub body: Body,
 }
 
@@ -72,7 +73,8 @@ pub enum Body {
     Auth(AuthReply),
     /// The response to a configuration change: all members after it.
     Members(Vec<Member>),
-    /// The response to commands that only members send: cluster version, member attributes, downgrade, and Cairn's own.
+    /// The response to commands that only members send: cluster version, member attributes, downgrade, and
+    /// Cairn's own.
     Internal,
     /// The empty entry of a new leader.
     Nothing,
@@ -136,7 +138,8 @@ pub struct Applied {
     /// For a configuration entry, the change for raft. A rejected change is replaced by one of node zero,
     /// which has no effect, so that raft accepts the next one.
     pub conf_change: Option<raft::ConfChange>,
-    /// The write took effect although it exceeds this member's quota, and there is no NOSPACE alarm yet. The member must raise one through the log before it responds. The outcome is [`Rejection::NoSpace`].
+    /// The write took effect although it exceeds this member's quota, and there is no NOSPACE alarm yet. The
+    /// member must raise one through the log before it responds. The outcome is [`Rejection::NoSpace`].
     pub raise_no_space: bool,
 }
 

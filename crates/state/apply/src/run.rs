@@ -1,4 +1,5 @@
-//! Executes decoded commands against the store, the leases and the tables, and decides which commands a fence, an alarm or the quota stops.
+//! Executes decoded commands against the store, the leases and the tables, and decides which commands a
+//! fence, an alarm or the quota stops.
 
 use std::time::Duration;
 
@@ -71,12 +72,14 @@ impl Machine {
         }
     }
 
-    /// Returns the rejection if a fence or an alarm forbids the command. CORRUPT forbids reads and writes, and NOSPACE forbids commands that need space.
+    /// Returns the rejection if a fence or an alarm forbids the command. CORRUPT forbids reads and writes,
+    /// and NOSPACE forbids commands that need space.
     pub(crate) fn forbidden(&self, command: &Command) -> Option<Rejection> {
         if self.cluster.lineage.fence.is_some() && command.is_stopped_by_fence() {
             return Some(Rejection::Fenced);
         }
-        // After a handover, logins are refused too. The promoted replica would not know the new token, and etcd's client abandons a watch whose token is refused.
+        // After a handover, logins are refused too. The promoted replica would not know the new token, and
+        // etcd's client abandons a watch whose token is refused.
         let is_login = matches!(command, Command::Authentication(Authentication::Authenticate(_)));
         if is_login && self.cluster.lineage.successor().is_some() {
             return Some(Rejection::Fenced);
@@ -106,7 +109,9 @@ impl Machine {
         if matches!(command, Command::Txn(request) if is_counter_update(request)) {
             return false;
         }
-        // While compactions are deferred, kept history may be what fills the quota, and must not cause an alarm. The check in `service`, before the proposal, removes that history first, and raises the alarm only if space is still short.
+        // While compactions are deferred, kept history may be what fills the quota, and must not cause an
+        // alarm. The check in `service`, before the proposal, removes that history first, and raises the
+        // alarm only if space is still short.
         !self.options.quota.admits(cost, self.backend.size_in_use())
             && !self.cluster.tenancy.defers_compaction()
     }
@@ -162,7 +167,8 @@ impl Machine {
         Ok((Body::LeaseGrant(response), None))
     }
 
-    /// Deletes the keys in byte order, in one revision, and then the lease, so that no keys are left once the lease is gone. The lessor is not locked while the keys are deleted.
+    /// Deletes the keys in byte order, in one revision, and then the lease, so that no keys are left once the
+    /// lease is gone. The lessor is not locked while the keys are deleted.
     fn revoke(&mut self, request: &LeaseRevokeRequest) -> CommandResult {
         let id = LeaseId(request.id);
         let keys = self.lessor.lock().take_keys(id).map_err(Rejection::from)?.into_iter();
@@ -191,7 +197,8 @@ impl Machine {
         let (alarms, op) = self.alarms.apply(request);
         if let Some(op) = op {
             if op.value.is_none() && request.alarm == AlarmType::Corrupt as i32 {
-                // Disarming CORRUPT restarts the running sum. Otherwise the old difference between the sums would raise the alarm again.
+                // Disarming CORRUPT restarts the running sum. Otherwise the old difference between the sums
+                // would raise the alarm again.
                 self.sums.restart_running_sum(self.applied().0);
             }
             self.ops.push(op);

@@ -30,7 +30,9 @@ pub struct Shared {
     pub quota: Quota,
     /// The running sum over all that was applied.
     pub sums: Sums,
-    /// A counter that grows with each entry by at least as many bytes as the entry adds to the records of existing keys. It bounds how much a tenant can have grown since it was measured. Installing a snapshot does not change it.
+    /// A counter that grows with each entry by at least as many bytes as the entry adds to the records of
+    /// existing keys. It bounds how much a tenant can have grown since it was measured. Installing a snapshot
+    /// does not change it.
     pub growth: Arc<AtomicU64>,
 }
 
@@ -48,7 +50,8 @@ impl<T> Published<T> {
         Arc::clone(&self.0.read())
     }
 
-    /// Calls `read` with the current value under a lock, so `read` must be brief. Faster than [`Published::get`].
+    /// Calls `read` with the current value under a lock, so `read` must be brief. Faster than
+    /// [`Published::get`].
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&self.0.read())
     }

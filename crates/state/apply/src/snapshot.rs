@@ -1,12 +1,18 @@
 //! Snapshots: exports the state for other members, and installs theirs.
 //!
-//! The *body* of a snapshot is the database's contents, which are sent apart from Raft's message. It has one of two [`Format`]s; its metadata are the index, term and raft configuration of exactly that state. Sender and receiver check this, since the receiver of a body that is newer or older than its metadata would skip entries or apply them twice.
+//! The *body* of a snapshot is the database's contents, which are sent apart from Raft's message. It has one
+//! of two [`Format`]s; its metadata are the index, term and raft configuration of exactly that state. Sender
+//! and receiver check this, since the receiver of a body that is newer or older than its metadata would skip
+//! entries or apply them twice.
 //!
-//! Raft's message also carries the members as etcd up to 3.5 stores them (see `v2_store`). Those versions read members from nowhere else, and the rows in their own snapshots are incomplete. So this part is always sent, and takes precedence over the body's rows if it was received.
+//! Raft's message also carries the members as etcd up to 3.5 stores them (see `v2_store`). Those versions
+//! read members from nowhere else, and the rows in their own snapshots are incomplete. So this part is always
+//! sent, and takes precedence over the body's rows if it was received.
 //!
 //! # The order of an install
 //!
-//! 1. The body is written to disk and synced, and [`prepare`] builds a complete state from it, next to the current state. Only then does raft receive the message.
+//! 1. The body is written to disk and synced, and [`prepare`] builds a complete state from it, next to the
+//!    current state. Only then does raft receive the message.
 //! 2. The log's record of the snapshot becomes durable.
 //! 3. [`Machine::install`] replaces the state, in a time that does not depend on its size.
 //! 4. The body and the older part of the log may be removed.
@@ -14,7 +20,8 @@
 //! After a crash before 2 the old state is valid and the body unused; between 2 and 3 the next start finds a
 //! record newer than the state and calls [`finish`] with the body; after 3 the new state is valid.
 //!
-//! A body can also be converted to a state while it arrives, without being stored. [`Prepared::keep`] then keeps that state on disk instead of the body, so that [`finish_kept`] can install it after a crash.
+//! A body can also be converted to a state while it arrives, without being stored. [`Prepared::keep`] then
+//! keeps that state on disk instead of the body, so that [`finish_kept`] can install it after a crash.
 
 use std::io::{Read, Seek, Write};
 
@@ -88,8 +95,8 @@ pub struct StateSnapshot {
 /// Takes a snapshot of the state, including everything sealed. May be called on any thread; it blocks neither
 /// the applying thread nor readers.
 ///
-/// The snapshot's index may be ahead of raft's applied index if a batch was just sealed. Wait for raft before you send
-/// it.
+/// The snapshot's index may be ahead of raft's applied index if a batch was just sealed. Wait for raft before
+/// you send it.
 ///
 /// # Errors
 /// The store failed.
@@ -121,7 +128,8 @@ impl StateSnapshot {
     pub fn revision(&self) -> Result<i64, Failure> {
         let newest = self.export.newest_row()?.map_or(0, |key| mvcc::Revision::from_row_key(&key).main);
         let compacted = mvcc::compact_revision(|name| self.export.table_get(Table::Meta, name));
-        // As when the store is opened: the newest row may have been removed by a compaction, and a new store begins at 1.
+        // As when the store is opened: the newest row may have been removed by a compaction, and a new store
+        // begins at 1.
         Ok(newest.max(compacted.map_err(Failure::Store)?).max(1))
     }
 
@@ -186,7 +194,8 @@ pub fn conf_state_of(json: &[u8]) -> Option<ConfState> {
     cluster::read_conf_state(json)
 }
 
-/// A received state that is complete on disk, and whose index, leases and users are loaded. Dropping it deletes it.
+/// A received state that is complete on disk, and whose index, leases and users are loaded. Dropping it
+/// deletes it.
 pub struct Prepared<'a> {
     meta: SnapshotMeta,
     store: mvcc::Prepared<'a>,
@@ -198,7 +207,8 @@ pub struct Prepared<'a> {
 }
 
 impl Prepared<'_> {
-    /// Keeps the state on disk, even if this value is dropped, until it is installed or [`Backend::remove_kept`] is called.
+    /// Keeps the state on disk, even if this value is dropped, until it is installed or
+    /// [`Backend::remove_kept`] is called.
     ///
     /// # Errors
     /// The disk failed.
@@ -208,7 +218,8 @@ impl Prepared<'_> {
     }
 }
 
-/// Builds a state from a received body, which is an etcd backend file. Readers do not see the new state yet, and entries can be applied meanwhile.
+/// Builds a state from a received body, which is an etcd backend file. Readers do not see the new state yet,
+/// and entries can be applied meanwhile.
 ///
 /// # Errors
 /// The reason why the body cannot be installed. Raft must not receive its message then.

@@ -1,8 +1,13 @@
 //! A checksum of the users, roles, leases and members, and of the current revision.
 //!
-//! Members that have applied the same entries have the same checksum, whenever they started. So it also reveals a difference that no recent entry has touched, such as that of a member that was restored from another backup.
+//! Members that have applied the same entries have the same checksum, whenever they started. So it also
+//! reveals a difference that no recent entry has touched, such as that of a member that was restored from
+//! another backup.
 //!
-//! The checksum is the sum of one hash per row, so updating it costs only as much as the rows that an entry changes. A row's hash covers its meaning and not its bytes. It omits what may differ between healthy members that were converted from etcd: the salts of passwords, the remaining time of leases, and the names and client URLs of members.
+//! The checksum is the sum of one hash per row, so updating it costs only as much as the rows that an entry
+//! changes. A row's hash covers its meaning and not its bytes. It omits what may differ between healthy
+//! members that were converted from etcd: the salts of passwords, the remaining time of leases, and the names
+//! and client URLs of members.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +23,8 @@ use crate::tables::Tables;
 /// The tables that are covered.
 const TABLES: [Table; 5] = [Table::Auth, Table::AuthUsers, Table::AuthRoles, Table::Lease, Table::Members];
 
-/// TTLs below this many seconds are hashed as this value, because they may differ between members. Each member raises a lease's TTL to 1.5 times its own election timeout, which is at most 50 s.
+/// TTLs below this many seconds are hashed as this value, because they may differ between members. Each
+/// member raises a lease's TTL to 1.5 times its own election timeout, which is at most 50 s.
 const COMPARABLE_TTL: i64 = 75;
 
 /// The checksum, with what each row has added to it.
@@ -63,7 +69,8 @@ impl StateSum {
     }
 }
 
-/// Hashes the fields of a row that must be equal on all members. `None` if the row is equivalent to a missing row, or cannot be decoded; loading the table reports the latter.
+/// Hashes the fields of a row that must be equal on all members. `None` if the row is equivalent to a missing
+/// row, or cannot be decoded; loading the table reports the latter.
 fn contents_hash(table: Table, value: &[u8]) -> Option<u64> {
     match table {
         Table::AuthUsers => {
@@ -80,7 +87,8 @@ fn contents_hash(table: Table, value: &[u8]) -> Option<u64> {
             let member: Member = from_json(value)?;
             Some(pair(member.is_learner.into(), set_of(member.peer_urls.iter().map(hash))))
         }
-        // The table `auth` has two rows: whether authentication is on, and its revision. A new store may lack both, so their initial values count as missing.
+        // The table `auth` has two rows: whether authentication is on, and its revision. A new store may lack
+        // both, so their initial values count as missing.
         _ => (value != [0] && value != 1_u64.to_be_bytes()).then(|| hash(value)),
     }
 }

@@ -1,8 +1,9 @@
 //! A running sum over all that was applied, by which members learn within seconds that their states differ.
 //!
-//! Each row that an entry writes adds a number, made of the row's checksum and the entry's index. Members that apply the
-//! same entries to the same state write the same rows, so between two indexes their sums grow by the same amount. The sum
-//! itself begins at zero whenever a member starts or installs a snapshot, and is stored nowhere.
+//! Each row that an entry writes adds a number, made of the row's checksum and the entry's index. Members
+//! that apply the same entries to the same state write the same rows, so between two indexes their sums grow
+//! by the same amount. The sum itself begins at zero whenever a member starts or installs a snapshot, and is
+//! stored nowhere.
 //!
 //! ```text
 //! entry     4    5    6    7    8
@@ -11,10 +12,14 @@
 //! member c  10   17   17   40   48     wrote another row at entry 7: +23 +8
 //! ```
 //!
-//! Members are queried at different times, and must still have sums for some common indexes. So each member keeps the sums after selected entries, as *marks*. An index belongs to level `k` if it is an odd multiple of 2^`k`, and each level keeps its latest 16 indexes. Recent marks are therefore dense and old marks sparse, and all fit in 16 KiB.
+//! Members are queried at different times, and must still have sums for some common indexes. So each member
+//! keeps the sums after selected entries, as *marks*. An index belongs to level `k` if it is an odd multiple
+//! of 2^`k`, and each level keeps its latest 16 indexes. Recent marks are therefore dense and old marks
+//! sparse, and all fit in 16 KiB.
 //!
-//! The running sum finds what an entry did differently, and not a difference that was there before. So the checksum of
-//! the state (`state_sum.rs`) is kept at the same indexes. Hashes of the stored data find older differences in keys.
+//! The running sum finds what an entry did differently, and not a difference that was there before. So the
+//! checksum of the state (`state_sum.rs`) is kept at the same indexes. Hashes of the stored data find older
+//! differences in keys.
 
 use std::sync::Arc;
 
@@ -26,7 +31,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::extensions::{backups, lineage, tenancy};
 
-/// The version of the running sum's definition. Members with different versions cannot be compared. It must change whenever an entry writes different rows than before; a test with a recorded sum enforces that.
+/// The version of the running sum's definition. Members with different versions cannot be compared. It must
+/// change whenever an entry writes different rows than before; a test with a recorded sum enforces that.
 pub const SUM_FORMAT: u32 = 1;
 
 /// The version of the definition of the state's checksum. Members with different versions cannot be compared.
@@ -73,7 +79,8 @@ impl Marks {
             return;
         }
         let level = index.0.trailing_zeros() as usize;
-        // The bits above the lowest set bit number the indexes of one level consecutively, so each level is a ring buffer.
+        // The bits above the lowest set bit number the indexes of one level consecutively, so each level is a
+        // ring buffer.
         let place = (index.0 >> level >> 1) as usize % MARKS_PER_LEVEL;
         self.levels[level][place] = Mark { index: index.0, sum: self.sum };
     }
@@ -95,7 +102,8 @@ impl Sums {
         *self.0.lock() = Series { running: Marks::begin(at, 0), states: Marks::begin(at, state) };
     }
 
-    /// Drops the earlier marks of the running sum, so that later comparisons ignore what the entries up to `at` have written.
+    /// Drops the earlier marks of the running sum, so that later comparisons ignore what the entries up to
+    /// `at` have written.
     pub(crate) fn restart_running_sum(&self, at: Index) {
         let running = &mut self.0.lock().running;
         *running = Marks::begin(at, running.sum);
@@ -148,7 +156,9 @@ fn op_checksum(op: &TableOp) -> u32 {
     }
 }
 
-/// Whether all members write the same bytes to a table, whatever their flags and past. The TTL of a lease depends on `--election-timeout`, as in etcd. The rows of users, roles and members are updated from their old contents, which differ if members were converted from different versions of etcd.
+/// Whether all members write the same bytes to a table, whatever their flags and past. The TTL of a lease
+/// depends on `--election-timeout`, as in etcd. The rows of users, roles and members are updated from their
+/// old contents, which differ if members were converted from different versions of etcd.
 fn is_the_same_everywhere(table: Table) -> bool {
     match table {
         Table::Meta | Table::Alarm | Table::Cluster | Table::Auth => true,
@@ -156,7 +166,8 @@ fn is_the_same_everywhere(table: Table) -> bool {
     }
 }
 
-/// Spreads two numbers over 64 bits (the last step of splitmix64), so that sums of different rows are equal by chance only.
+/// Spreads two numbers over 64 bits (the last step of splitmix64), so that sums of different rows are equal
+/// by chance only.
 fn mix(index: u64, row: u64) -> u64 {
     let mixed = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ row;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -198,8 +209,8 @@ pub fn compare_sums(some: &[Mark], others: &[Mark]) -> Agreement {
     agreement
 }
 
-/// Compares the checksums of the states of two members at the last index that both have. The marks are in the order
-/// of their indexes.
+/// Compares the checksums of the states of two members at the last index that both have. The marks are in the
+/// order of their indexes.
 pub fn compare_states(some: &[Mark], others: &[Mark]) -> Agreement {
     let mut common = some.iter().rev().filter_map(|mark| {
         let other = others.binary_search_by_key(&mark.index, |other| other.index).ok()?;

@@ -6,9 +6,12 @@
 //! the changes of the earlier ones. After the second pass only the disk can fail, which stops the member
 //! before it commits.
 //!
-//! The order of checks is that of etcd 3.7.1: the operations in order, and for a put first its lease, then whether the key exists if its value or lease is to be kept. etcd 3.5.1 checks all puts first, key before lease, and then all ranges, so it may return another one of several errors.
+//! The order of checks is that of etcd 3.7.1: the operations in order, and for a put first its lease, then
+//! whether the key exists if its value or lease is to be kept. etcd 3.5.1 checks all puts first, key before
+//! lease, and then all ranges, so it may return another one of several errors.
 //!
-//! A request is validated ([`crate::check`]) only before it is proposed, and not again here. etcd 3.5 logs transactions whose ranges have an unknown sort order, and every version of etcd applies their writes.
+//! A request is validated ([`crate::check`]) only before it is proposed, and not again here. etcd 3.5 logs
+//! transactions whose ranges have an unknown sort order, and every version of etcd applies their writes.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -33,7 +36,9 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     ranges(request).all(|range| range.is_some())
 }
 
-/// Whether this member can serve a read-only transaction without contacting the leader, because it consists only of serializable ranges. A comparison has no `serializable` flag, so a transaction with comparisons, or without operations, is linearizable.
+/// Whether this member can serve a read-only transaction without contacting the leader, because it consists
+/// only of serializable ranges. A comparison has no `serializable` flag, so a transaction with comparisons,
+/// or without operations, is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut ranges = ranges(request).peekable();
     request.compare.is_empty()
@@ -61,7 +66,9 @@ pub fn read_only(store: &Store, request: &TxnRequest) -> Result<Reply, ReadFailu
     loop {
         let reader = Pinned::new(store);
         match read_only_at(&reader, request) {
-            // A compaction has passed the revision at which the transaction began, so the transaction is retried at the new current revision. A range that names a compacted revision itself is rejected instead.
+            // A compaction has passed the revision at which the transaction began, so the transaction is
+            // retried at the new current revision. A range that names a compacted revision itself is rejected
+            // instead.
             Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_compacted() => {}
             done => return done,
         }
@@ -108,16 +115,20 @@ fn read_only_at(reader: &Pinned<'_>, request: &TxnRequest) -> Result<Reply, Read
     }
 }
 
-/// How many keys are moved between leases before the lessor's lock is briefly released, so that renewals can proceed.
+/// How many keys are moved between leases before the lessor's lock is briefly released, so that renewals can
+/// proceed.
 const MOVES_PER_STEP: usize = 1_024;
 
-/// The most entries in [`Moves`]. Beyond that, deleted keys are detached from their leases at once and not at the commit, so that a long deletion needs no memory per key.
+/// The most entries in [`Moves`]. Beyond that, deleted keys are detached from their leases at once and not at
+/// the commit, so that a long deletion needs no memory per key.
 const MAX_RECORDED_MOVES: usize = 4_096;
 
-/// The keys that change their lease at the commit. Each entry is a range of positions in the transaction's changes, the old lease and the new lease. Either lease may be none.
+/// The keys that change their lease at the commit. Each entry is a range of positions in the transaction's
+/// changes, the old lease and the new lease. Either lease may be none.
 type Moves = Vec<(std::ops::Range<usize>, LeaseId, LeaseId)>;
 
-/// Records that the change at position `at` moves its key from one lease to another. Consecutive equal moves share an entry.
+/// Records that the change at position `at` moves its key from one lease to another. Consecutive equal moves
+/// share an entry.
 fn record_move(moves: &mut Moves, at: usize, from: LeaseId, to: LeaseId) {
     match moves.last_mut() {
         _ if from == to => {}
@@ -171,7 +182,8 @@ impl<'a> CommandTxn<'a> {
         Ok(PutResponse { header: header(self.txn.revision()), prev_kv: None })
     }
 
-    /// Selects the current records in `range` for the `prev_kv` of a write's response. `None` means that the request has no `prev_kv`.
+    /// Selects the current records in `range` for the `prev_kv` of a write's response. `None` means that the
+    /// request has no `prev_kv`.
     fn list_previous(&mut self, range: Option<KeyRange>) -> Result<(), Failure> {
         match range {
             Some(range) => checked(self.lists.select(&self.txn, &RangeQuery::new(range))).map(drop),
@@ -198,7 +210,8 @@ impl<'a> CommandTxn<'a> {
         let mut at = self.txn.changes();
         let base = self.txn.base_revision();
         let deleted = self.txn.delete_range(&range, |key, info| {
-            // A key that this command has put must not be detached at once, since its earlier recorded move has to be applied first.
+            // A key that this command has put must not be detached at once, since its earlier recorded move
+            // has to be applied first.
             if self.moves.len() < MAX_RECORDED_MOVES || info.mod_revision.main > base {
                 record_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
             } else if info.lease != 0 {
@@ -303,7 +316,8 @@ fn checked<T>(result: Result<T, ReadFailure>) -> Result<T, Failure> {
     })
 }
 
-/// Runs the first two passes. Returns the *path*: for the transaction and each nested transaction that will run, whether its comparisons succeeded.
+/// Runs the first two passes. Returns the *path*: for the transaction and each nested transaction that will
+/// run, whether its comparisons succeeded.
 fn choose_path(
     reader: &impl Reader,
     lessor: &Mutex<Lessor>,

@@ -1,15 +1,26 @@
-//! Undecided configuration changes: those for which the log alone does not show whether etcd applied or refused them.
+//! Undecided configuration changes: those for which the log alone does not show whether etcd applied or
+//! refused them.
 //!
-//! etcd logs every request to add a learner. Each of its members then refuses the entry if the cluster would exceed that member's `--max-learners`. Cairn checks the limit before it proposes, and applies every entry that is in the log. An entry shows neither which server wrote it nor the limit. So the addition of a learner is *undecided* if the cluster already has a learner, or if etcd's limit may be 0. Cairn then does what etcd's members have done:
+//! etcd logs every request to add a learner. Each of its members then refuses the entry if the cluster would
+//! exceed that member's `--max-learners`. Cairn checks the limit before it proposes, and applies every entry
+//! that is in the log. An entry shows neither which server wrote it nor the limit. So the addition of a
+//! learner is *undecided* if the cluster already has a learner, or if etcd's limit may be 0. Cairn then does
+//! what etcd's members have done:
 //!
 //! | the entry | is applied if etcd | and otherwise |
 //! |---|---|---|
 //! | adds an undecided learner | has that member, or has removed it | is refused |
 //! | adds a voter with the ID of an undecided learner | has it as a voter: the entry promotes it | is refused |
 //!
-//! The second row arises because etcd derives a member's ID from its URLs and the current second. If an operator adds the same URLs as a voter within that second, both entries have the same ID. When etcd later lists that ID as a voter, it has either refused the learner and added the voter, or refused the voter and promoted the learner later. The two cases cannot be distinguished, so after such a retry every new learner is undecided.
+//! The second row arises because etcd derives a member's ID from its URLs and the current second. If an
+//! operator adds the same URLs as a voter within that second, both entries have the same ID. When etcd later
+//! lists that ID as a voter, it has either refused the learner and added the voter, or refused the voter and
+//! promoted the learner later. The two cases cannot be distinguished, so after such a retry every new learner
+//! is undecided.
 //!
-//! The evidence comes from etcd's database in a conversion, and from its running members in a mixed cluster, or else from a member of Cairn that has applied the entry. The entry is replaced by a corrected entry before the machine sees it, so applying remains a function of the state and the entry.
+//! The evidence comes from etcd's database in a conversion, and from its running members in a mixed cluster,
+//! or else from a member of Cairn that has applied the entry. The entry is replaced by a corrected entry
+//! before the machine sees it, so applying remains a function of the state and the entry.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +48,8 @@ pub enum Evidence {
 }
 
 impl Evidence {
-    /// The evidence in a cluster without etcd members: there is no limit, so every entry is applied unchanged.
+    /// The evidence in a cluster without etcd members: there is no limit, so every entry is applied
+    /// unchanged.
     pub const NO_ETCD: Evidence = Evidence::Limit(usize::MAX);
 }
 
@@ -46,7 +58,8 @@ impl Evidence {
 pub enum Correction {
     /// etcd refused the entry. The replacement is a change that every version of etcd and Cairn rejects.
     Refusal(Entry),
-    /// etcd added a voter whose ID Cairn has already added as a learner. The replacement promotes that learner.
+    /// etcd added a voter whose ID Cairn has already added as a learner. The replacement promotes that
+    /// learner.
     Promotion(Entry),
 }
 
@@ -57,7 +70,8 @@ impl Correction {
         entry
     }
 
-    /// Replaces `entry` by the removal of an ID that no member has, which is rejected. `request` is the ID of the original request.
+    /// Replaces `entry` by the removal of an ID that no member has, which is rejected. `request` is the ID of
+    /// the original request.
     pub(crate) fn refusal(entry: &Entry, request: u64) -> Correction {
         Correction::Refusal(replaced(entry, request, ConfChangeType::ConfChangeRemoveNode, u64::MAX, None))
     }
@@ -90,7 +104,9 @@ pub struct UndecidedConfChanges {
 }
 
 impl UndecidedConfChanges {
-    /// Returns the correction of the entry that `cluster` applies next, if the entry needs one. `query_evidence` obtains the evidence about a member ID, and is called only for an undecided entry. `allows_one` is false if etcd's limit on learners may be 0.
+    /// Returns the correction of the entry that `cluster` applies next, if the entry needs one.
+    /// `query_evidence` obtains the evidence about a member ID, and is called only for an undecided entry.
+    /// `allows_one` is false if etcd's limit on learners may be 0.
     pub fn correct(
         &mut self,
         cluster: &Cluster,

@@ -1,6 +1,8 @@
 //! etcd's v2 store as JSON, which carries the members in a snapshot's message.
 //!
-//! Up to 3.5, etcd reads its members from this JSON when it installs a snapshot, and stops without it. Cairn needs the JSON when it receives a snapshot from etcd too: 3.5 writes a member's row in the body only when the member is added, so names, client URLs, new peer URLs and promotions are only in the JSON.
+//! Up to 3.5, etcd reads its members from this JSON when it installs a snapshot, and stops without it. Cairn
+//! needs the JSON when it receives a snapshot from etcd too: 3.5 writes a member's row in the body only when
+//! the member is added, so names, client URLs, new peer URLs and promotions are only in the JSON.
 //!
 //! The store is a tree. A directory has a map of children, even if it is empty; for a value it is `null`:
 //!
@@ -41,7 +43,8 @@ struct Store<Children> {
     current_version: u32,
 }
 
-/// A directory or a value of the v2 store. The parameter `Children` is either a map of all children, or a struct with the known ones.
+/// A directory or a value of the v2 store. The parameter `Children` is either a map of all children, or a
+/// struct with the known ones.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node<Children> {

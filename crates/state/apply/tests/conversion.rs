@@ -95,7 +95,8 @@ fn entry(kind: EntryKind, data: &[u8]) -> Entry {
     Entry { term: Term(1), index: Index(1), kind, data: data.into() }
 }
 
-/// Replays a log of which the database has the first entries. Returns the members after those, and after the rest.
+/// Replays a log of which the database has the first entries. Returns the members after those, and after the
+/// rest.
 fn convert(etcd: &Etcd, database: &Etcd) -> [Result<Membership, String>; 2] {
     let mut members = Membership::default();
     let stored = database.stored();
@@ -154,7 +155,8 @@ fn a_learner_that_seems_promoted_by_a_retry_still_counts_for_the_limit() {
     assert_eq!(convert(&etcd, &etcd).map(Result::err), [None, None]);
 }
 
-/// Some releases refuse it after an update of the learner, and 3.5.1 does not record that update in its database.
+/// Some releases refuse it after an update of the learner, and 3.5.1 does not record that update in its
+/// database.
 #[test]
 fn a_promotion_that_etcd_has_refused_makes_no_voter() {
     let mut etcd = Etcd::founded(1);

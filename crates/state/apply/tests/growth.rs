@@ -1,5 +1,5 @@
-//! No request costs more than its answer and the depth of a tree. Each runs against a state and one of ten times its size, and its
-//! work is counted (`planted::work`).
+//! No request costs more than its answer and the depth of a tree. Each runs against a state and one of ten
+//! times its size, and its work is counted (`planted::work`).
 
 use std::collections::BTreeSet;
 

@@ -154,7 +154,8 @@ fn an_oversized_response_is_not_built() {
     assert_eq!(applied.events.unwrap().1.len(), 1, "what it writes has taken effect");
 }
 
-/// Every member applies a transaction, also when it replays its WAL, so applying must not read what the transaction lists.
+/// Every member applies a transaction, also when it replays its WAL, so applying must not read what the
+/// transaction lists.
 #[test]
 fn a_long_response_is_read_on_demand_at_the_revision_of_its_operation() {
     const VALUE: usize = 100_000;

@@ -1,4 +1,5 @@
-//! Cairn's own entries and their rows keep the bytes that release 0.2.0 has written to its WAL and to a snapshot.
+//! Cairn's own entries and their rows keep the bytes that release 0.2.0 has written to its WAL and to a
+//! snapshot.
 
 use api::cairnpb::{LogExtension, RaiseFloor};
 use api::etcdserverpb::PutRequest;
@@ -72,7 +73,8 @@ fn released_entries_lead_to_the_released_state() {
     assert_eq!(cluster.lineage.fence, Some(fence));
 }
 
-/// Members of etcd and of release 0.8.0 see an empty lease checkpoint in these entries, and compare their checksums with the others.
+/// Members of etcd and of release 0.8.0 see an empty lease checkpoint in these entries, and compare their
+/// checksums with the others.
 #[test]
 fn the_record_of_backups_keeps_its_format_and_changes_no_checksum() {
     use apply::backups::{Change, KeyFlag};

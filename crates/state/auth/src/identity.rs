@@ -8,12 +8,14 @@ use bytes::Bytes;
 
 use crate::range::{self, Ranges};
 
-/// The user who opened a long-lived call. The identity stays valid when the user's token expires, and becomes invalid when the password changes.
+/// The user who opened a long-lived call. The identity stays valid when the user's token expires, and becomes
+/// invalid when the password changes.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
     /// The user's name; empty if there was none.
     pub(crate) user: String,
-    /// The hash of the password for which the token was issued; `None` if a client certificate identified the user.
+    /// The hash of the password for which the token was issued; `None` if a client certificate identified the
+    /// user.
     pub(crate) password: Option<Bytes>,
 }
 
@@ -67,7 +69,8 @@ impl Readable {
         }
     }
 
-    /// Whether the readable keys are unchanged since `before`. The sets are compared by pointer, so after a snapshot the result may be false although they are equal.
+    /// Whether the readable keys are unchanged since `before`. The sets are compared by pointer, so after a
+    /// snapshot the result may be false although they are equal.
     pub fn is_same(&self, before: &Readable) -> bool {
         match (self, before) {
             (Self::All, Self::All) | (Self::None, Self::None) => true,

@@ -23,7 +23,8 @@ use crate::error::Error;
 const TTL: i128 = 300 * SECOND;
 const SECOND: i128 = 1_000_000_000;
 
-/// Why the options of `--auth-token jwt` cannot be used. The messages are etcd's, except that of `UnusableKey`.
+/// Why the options of `--auth-token jwt` cannot be used. The messages are etcd's, except that of
+/// `UnusableKey`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
     /// The method or the time to live is invalid, or a file cannot be read.

@@ -20,9 +20,9 @@
 //! | has the role `root` | yes | yes |
 //! | others | if their roles together cover the whole range | no |
 //!
-//! The permissions of a role are kept as two unions of intervals, one for reads and one for writes ([`Ranges`]).
-//! A check follows those of all roles of its user: permissions for `[a, c)` and `[c, e)` together permit reading
-//! `[b, d)`, also if they belong to different roles.
+//! The permissions of a role are kept as two unions of intervals, one for reads and one for writes
+//! ([`Ranges`]). A check follows those of all roles of its user: permissions for `[a, c)` and `[c, e)`
+//! together permit reading `[b, d)`, also if they belong to different roles.
 //!
 //! # Tokens
 //!
@@ -33,8 +33,8 @@
 //!
 //! # Left out
 //!
-//! Hashing a password is slow on purpose, and done before a request enters the log. Only entries of etcd 3.4 need
-//! [`hash_plain_password`]. `apply` and `grpc` define which permissions a request needs.
+//! Hashing a password is slow on purpose, and done before a request enters the log. Only entries of etcd 3.4
+//! need [`hash_plain_password`]. `apply` and `grpc` define which permissions a request needs.
 #![forbid(unsafe_code)]
 
 mod caller;

@@ -89,8 +89,8 @@ impl Ranges {
     }
 }
 
-/// Whether the sets together contain all keys of a request's range. As in etcd, an empty range (its end is not above its key)
-/// counts as its key.
+/// Whether the sets together contain all keys of a request's range. As in etcd, an empty range (its end is
+/// not above its key) counts as its key.
 pub(crate) fn cover<'a>(
     sets: impl Iterator<Item = &'a Ranges> + Clone,
     key: &[u8],
@@ -103,12 +103,14 @@ pub(crate) fn cover<'a>(
     reach(sets, key, is_enough).is_some_and(is_enough)
 }
 
-/// The first key after `key` that none of the sets contains; `None` if they contain all later keys. One of the sets must contain `key`.
+/// The first key after `key` that none of the sets contains; `None` if they contain all later keys. One of
+/// the sets must contain `key`.
 pub(crate) fn next_gap<'a>(sets: impl Iterator<Item = &'a Ranges> + Clone, key: &[u8]) -> Option<&'a Bytes> {
     if let End::Before(end) = reach(sets, key, |_| false)? { Some(end) } else { None }
 }
 
-/// Follows adjacent and overlapping intervals of all sets from `key` on, and returns the end that it reaches. It stops at a gap, or at the first end for which `is_enough` is true. `None` if no set contains `key`.
+/// Follows adjacent and overlapping intervals of all sets from `key` on, and returns the end that it reaches.
+/// It stops at a gap, or at the first end for which `is_enough` is true. `None` if no set contains `key`.
 fn reach<'a>(
     sets: impl Iterator<Item = &'a Ranges> + Clone,
     key: &[u8],
@@ -178,7 +180,8 @@ mod tests {
         }
     }
 
-    /// A finite set of strings represents all keys: the borders of the ranges, which have at most three letters, and keys just after and far after each border.
+    /// A finite set of strings represents all keys: the borders of the ranges, which have at most three
+    /// letters, and keys just after and far after each border.
     #[test]
     fn a_range_is_covered_exactly_if_each_of_its_keys_is_permitted() {
         let borders = strings();

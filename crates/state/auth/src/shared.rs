@@ -34,7 +34,8 @@ struct Inner {
     store: RwLock<Store>,
     tokens: Mutex<SimpleTokens>,
     revoked_tokens: RwLock<RevokedTokens>,
-    // Copies of the store's values, which every request reads without a lock. They are written under the store's lock.
+    // Copies of the store's values, which every request reads without a lock. They are written under the
+    // store's lock.
     enabled: AtomicBool,
     revision: AtomicU64,
     /// The number of times that users, roles, or whether authentication is on, have changed since the start.
@@ -76,7 +77,8 @@ impl Auth {
         self.0.revision.load(Ordering::Acquire)
     }
 
-    /// A number that grows with every change of users, roles, or whether authentication is on. While it is unchanged, the result of an earlier permission check still holds.
+    /// A number that grows with every change of users, roles, or whether authentication is on. While it is
+    /// unchanged, the result of an earlier permission check still holds.
     pub fn changes(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
@@ -91,7 +93,8 @@ impl Auth {
         self.change_and_revoke(change, |_| Revocation::Nothing)
     }
 
-    /// Changes the store, and atomically revokes the tokens that `revocation` returns for the result. Only for the applying thread.
+    /// Changes the store, and atomically revokes the tokens that `revocation` returns for the result. Only
+    /// for the applying thread.
     pub fn change_and_revoke<'a, T>(
         &self,
         change: impl FnOnce(&mut Store) -> T,
@@ -119,7 +122,8 @@ impl Auth {
         result
     }
 
-    /// Replaces the store by that of a snapshot. If the auth revision differs, all tokens are revoked, because this member has not seen which users have changed, nor which tokens were issued meanwhile.
+    /// Replaces the store by that of a snapshot. If the auth revision differs, all tokens are revoked,
+    /// because this member has not seen which users have changed, nor which tokens were issued meanwhile.
     pub fn replace(&self, store: Store) {
         let replaced = |old: &mut Store| {
             let is_changed = old.revision() != store.revision();
@@ -136,7 +140,8 @@ impl Auth {
         self.0.revoked_tokens.read().is_revoked(caller)
     }
 
-    /// Returns the identity for a long-lived call. `caller` authenticates the client by its token or certificate, and is called again if users change meanwhile.
+    /// Returns the identity for a long-lived call. `caller` authenticates the client by its token or
+    /// certificate, and is called again if users change meanwhile.
     ///
     /// # Errors
     /// Those of `caller`.
@@ -151,7 +156,8 @@ impl Auth {
             if caller.is_anonymous() {
                 return Ok(Identity::default());
             }
-            // If the auth revision has changed, the token may be revoked and the stored password may be a new one, so the loop retries.
+            // If the auth revision has changed, the token may be revoked and the stored password may be a new
+            // one, so the loop retries.
             let identity =
                 self.read(|store| (store.revision() == revision).then(|| store.identity(&caller.user)));
             if let Some(Identity { user, password }) = identity {
@@ -167,7 +173,8 @@ impl Auth {
 
     /// The user of a simple token, with the current auth revision. Authentication must be on.
     pub fn caller_of_token(&self, token: &str, now: Duration) -> Option<Caller> {
-        // The revision is read first. If users change in between, the caller gets an old revision and is refused, which is the safe outcome.
+        // The revision is read first. If users change in between, the caller gets an old revision and is
+        // refused, which is the safe outcome.
         let revision = self.revision();
         let user = self.tokens(|tokens| tokens.user(token, now))?;
         Some(Caller { user, revision })

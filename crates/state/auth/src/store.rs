@@ -51,7 +51,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The keys that a role may read and write. Checks look them up by role, so users hold no copies.
 #[derive(Clone, Debug)]
 struct Permitted {
-    /// The `Arc` is replaced only if the set changes. Open watches compare it by pointer, and so are not checked again needlessly.
+    /// The `Arc` is replaced only if the set changes. Open watches compare it by pointer, and so are not
+    /// checked again needlessly.
     read: Arc<Ranges>,
     write: Ranges,
 }
@@ -256,7 +257,8 @@ impl Store {
         self.users.keys().cloned().collect()
     }
 
-    /// An upper bound for the memory of a response, in bytes: of the permissions of `role`, or with `None` of the list of users or roles.
+    /// An upper bound for the memory of a response, in bytes: of the permissions of `role`, or with `None` of
+    /// the list of users or roles.
     pub fn list_bytes(&self, role: Option<&str>) -> usize {
         let Some(role) = role else {
             return self
@@ -380,7 +382,9 @@ impl Store {
         Ok(())
     }
 
-    /// [`Store::grant_permission`] updates only the first permission with the key of `new`. If the role has a later permission for exactly the range of `new`, which a grant would leave in place, returns the combined type of all its permissions for that range.
+    /// [`Store::grant_permission`] updates only the first permission with the key of `new`. If the role has a
+    /// later permission for exactly the range of `new`, which a grant would leave in place, returns the
+    /// combined type of all its permissions for that range.
     pub fn permission_kept_by_grant(&self, role: &str, new: &Permission) -> Option<i32> {
         let with_key = self.roles.get(role)?.key_permission.iter().filter(|known| known.key == new.key);
         with_key.clone().skip(1).find(|known| known.range_end == new.range_end)?;
@@ -390,9 +394,13 @@ impl Store {
             .reduce(|a, b| if a == b { a } else { Type::Readwrite.into() })
     }
 
-    /// Returns the types of a role's permissions for exactly the range of `new`, if members may disagree on which permission with that start key comes first. Otherwise the result is empty.
+    /// Returns the types of a role's permissions for exactly the range of `new`, if members may disagree on
+    /// which permission with that start key comes first. Otherwise the result is empty.
     ///
-    /// etcd's sort is unstable for more than 12 permissions, and a member that is converted from etcd inherits the resulting order. If no member runs etcd, a shorter list counts as ordered, so that a grant does not cancel its watches. `docs/reference/clusters.md` describes the case in which that assumption is wrong.
+    /// etcd's sort is unstable for more than 12 permissions, and a member that is converted from etcd
+    /// inherits the resulting order. If no member runs etcd, a shorter list counts as ordered, so that a
+    /// grant does not cancel its watches. `docs/reference/clusters.md` describes the case in which that
+    /// assumption is wrong.
     pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission, has_etcd: bool) -> Vec<i32> {
         const SORTED_STABLY: usize = 12;
         let all = self.roles.get(role).map_or(&[][..], |role| &role.key_permission);
@@ -443,7 +451,8 @@ impl Store {
         Ok(user.and_then(|user| range::next_gap(self.ranges_of(user, access), key).cloned()))
     }
 
-    /// Returns the caller's user if its permissions cover these keys, and an error if they do not. `None` if no permission is needed, because authentication is off or the user has the role `root`.
+    /// Returns the caller's user if its permissions cover these keys, and an error if they do not. `None` if
+    /// no permission is needed, because authentication is off or the user has the role `root`.
     fn covering(
         &self,
         caller: &Caller,

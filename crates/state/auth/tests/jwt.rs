@@ -232,7 +232,8 @@ fn keys_of_all_forms_sign_tokens() {
     assert!(locked.contains("locked.key") && locked.contains("openssl pkey"), "{locked}");
 }
 
-/// A changed letter can give another valid key, which only the other half of the pair reveals, or be outside the key.
+/// A changed letter can give another valid key, which only the other half of the pair reveals, or be outside
+/// the key.
 #[test]
 fn damaged_keys_are_refused() {
     let mut seen = BTreeSet::new();

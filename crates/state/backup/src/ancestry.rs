@@ -1,4 +1,5 @@
-//! Compares the Raft log of a leader that begins a new timeline with the earlier timelines, to find where the new one branches off and whose data it lacks.
+//! Compares the Raft log of a leader that begins a new timeline with the earlier timelines, to find where the
+//! new one branches off and whose data it lacks.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,8 @@ use crate::manifest::{Id, Parent};
 use crate::source::{Source, continues, fingerprint};
 use crate::timeline::{Defects, Timeline};
 
-/// Returns the branch point of the new timeline: the last state in any of `timelines` that this member's log has too. If the member was lagging, that state lies before the end of its timeline.
+/// Returns the branch point of the new timeline: the last state in any of `timelines` that this member's log
+/// has too. If the member was lagging, that state lies before the end of its timeline.
 pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Result<Option<Parent>, Error> {
     let applied = source.moments().newest(0).index;
     let mut found = None::<Parent>;
@@ -18,7 +20,8 @@ pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Resu
         let mut states = Vec::from_iter(fulls.chain(parts));
         states.retain(|(state, entry)| state.index <= applied && !entry.is_empty());
         states.sort_by_key(|(state, _)| state.index);
-        // A binary search by fingerprint. In index order, the states that are older than the log come first, then those that the log shares, and then those that differ from it.
+        // A binary search by fingerprint. In index order, the states that are older than the log come first,
+        // then those that the log shares, and then those that differ from it.
         let mut open = &states[..];
         while let Some((state, entry)) = open.get(open.len() / 2) {
             let own = fingerprint(source, state.index).await?;
@@ -35,7 +38,8 @@ pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Resu
     Ok(found)
 }
 
-/// Returns the protected timelines (see `protected_timelines`) whose last state this member's log is known to lack.
+/// Returns the protected timelines (see `protected_timelines`) whose last state this member's log is known to
+/// lack.
 pub(crate) async fn unrestored(
     source: &impl Source,
     catalog: &Catalog,
@@ -44,7 +48,8 @@ pub(crate) async fn unrestored(
     let mut found = BTreeSet::new();
     for timeline in catalog.protected_timelines(timelines) {
         let newest = timeline.newest();
-        // A manifest without a fingerprint matches no log, so a mismatch proves nothing, unless this member's revision is lower.
+        // A manifest without a fingerprint matches no log, so a mismatch proves nothing, unless this member's
+        // revision is lower.
         let is_comparable =
             !newest.end_entry().1.is_empty() || source.moments().newest(0).revision < newest.end().revision;
         if is_comparable && continues(source, newest).await? == Some(false) {

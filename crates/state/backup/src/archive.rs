@@ -69,7 +69,8 @@ impl Archive {
         Archive { zstd, ..self }
     }
 
-    /// Returns a handle whose accesses `guard` checks against the cluster's record, or an unchecked handle for `None`.
+    /// Returns a handle whose accesses `guard` checks against the cluster's record, or an unchecked handle
+    /// for `None`.
     pub(crate) fn guarded(&self, guard: Option<Guard>) -> Archive {
         Archive {
             root: self.root.guarded(guard.clone()),
@@ -88,7 +89,8 @@ impl Archive {
         let mut found = Vec::new();
         for cluster in ids.filter_map(|name| u64::from_str_radix(name, 16).ok()) {
             let archive = Archive::of(root, cluster, keys.clone());
-            // Members register in the folder before the first backup, so a folder with only registrations has no backups.
+            // Members register in the folder before the first backup, so a folder with only registrations has
+            // no backups.
             if archive.objects.folders().await?.iter().any(|name| name != MEMBERS) {
                 found.push(archive);
             }
@@ -128,7 +130,8 @@ impl Archive {
         self.objects.put(&format!("{PUBLISHED}/{file}"), Vec::new()).await
     }
 
-    /// Uploads a full backup while it is being produced. `unique` is a random number that distinguishes its name from those of other writers.
+    /// Uploads a full backup while it is being produced. `unique` is a random number that distinguishes its
+    /// name from those of other writers.
     pub(crate) async fn write_full(&self, full: PendingFull, unique: u64) -> Result<Full, Error> {
         let PendingFull { moment: Moment { time, index, revision }, meta, size, mut pieces } = full;
         let term = meta.term.0;
@@ -156,7 +159,8 @@ impl Archive {
         })
     }
 
-    /// Uploads an increment while its entries are being read. `unique` is a random number that distinguishes its name from those of other writers.
+    /// Uploads an increment while its entries are being read. `unique` is a random number that distinguishes
+    /// its name from those of other writers.
     pub(crate) async fn write_increment(
         &self,
         outline: Outline,
@@ -180,7 +184,8 @@ impl Archive {
         Ok(Part { name, size, sha256, first, last, term, revision, time, entry, stored, times, periods })
     }
 
-    /// Encodes and uploads `size` bytes, a few pieces at a time. Returns their SHA-256, and how they are stored.
+    /// Encodes and uploads `size` bytes, a few pieces at a time. Returns their SHA-256, and how they are
+    /// stored.
     async fn write(
         &self,
         name: &str,
@@ -230,7 +235,8 @@ impl Archive {
         encoded.ok_or_else(|| Error::local("the upload of a backup file stopped before all data was sent"))
     }
 
-    /// Reads increments in order. As many as fit into `bytes` are downloaded together, so that they share a round trip.
+    /// Reads increments in order. As many as fit into `bytes` are downloaded together, so that they share a
+    /// round trip.
     pub(crate) fn read_increments<'a>(
         &'a self,
         mut parts: &'a [Part],
@@ -273,7 +279,8 @@ impl Archive {
         self.read((&full.name, full.stored.as_ref()), (full.size, &full.sha256), sink).await
     }
 
-    /// Reads a full backup, and verifies its checksum. If the backup is encrypted and the manifest has no checksum of the encrypted bytes, the check needs the key, and is skipped without it.
+    /// Reads a full backup, and verifies its checksum. If the backup is encrypted and the manifest has no
+    /// checksum of the encrypted bytes, the check needs the key, and is skipped without it.
     pub(crate) async fn check_full(&self, full: &Full) -> Result<(), Error> {
         let Some(expected) = full.stored.as_ref().and_then(|stored| stored.sha256.as_ref()) else {
             return match self.read_full(full, |_: Bytes| Ok(())).await {
@@ -297,13 +304,15 @@ impl Archive {
         Ok(())
     }
 
-    /// Writes a note that an object is damaged, since a listing cannot show that. A failure is ignored, because the caller may have no permission to write.
+    /// Writes a note that an object is damaged, since a listing cannot show that. A failure is ignored,
+    /// because the caller may have no permission to write.
     pub(crate) async fn note_damage(&self, name: &str) {
         let _ = self.objects.put(&format!("{PUBLISHED}/{}", damage_note(name)), Vec::new()).await;
         self.request_recheck(&damage_note(name)).await;
     }
 
-    /// Writes a note that makes a running leader read the folder now. Returns false if the write fails. The leader then reads the folder at its next periodic check.
+    /// Writes a note that makes a running leader read the folder now. Returns false if the write fails. The
+    /// leader then reads the folder at its next periodic check.
     pub(crate) async fn request_recheck(&self, cause: &str) -> bool {
         self.objects.put(&format!("{PUBLISHED}/{RECHECK}{cause}"), Vec::new()).await.is_ok()
     }

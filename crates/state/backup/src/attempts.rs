@@ -123,7 +123,8 @@ impl<'a, S: Source> Attempts<'a, S> {
         Attempts { source, archive, listed: Mutex::default(), ended: Mutex::default() }
     }
 
-    /// Runs `work` as an attempt at `job`. Returns `None` if the job has to wait, and the caller then retries later.
+    /// Runs `work` as an attempt at `job`. Returns `None` if the job has to wait, and the caller then retries
+    /// later.
     pub(crate) async fn run<T>(
         &self,
         job: Job,
@@ -195,7 +196,8 @@ impl<'a, S: Source> Attempts<'a, S> {
         Ok((open, cancelled))
     }
 
-    /// Keeps removing the records of ended attempts that remain because the job was cancelled or the bucket failed. Never returns.
+    /// Keeps removing the records of ended attempts that remain because the job was cancelled or the bucket
+    /// failed. Never returns.
     pub(crate) async fn tidy(&self) {
         loop {
             if self.remove_ended().await {

@@ -1,6 +1,7 @@
 //! Limits the memory and the disk space of a replay.
 //!
-//! A drill shares memory and disk with the clients of its member. So it checks that enough is free before each large allocation and after each [`STEP`] of its input, and is skipped at the first check that fails.
+//! A drill shares memory and disk with the clients of its member. So it checks that enough is free before
+//! each large allocation and after each [`STEP`] of its input, and is skipped at the first check that fails.
 
 use std::ops::ControlFlow;
 
@@ -33,9 +34,11 @@ const INCREMENT_COPIES: usize = 2;
 pub enum Budget<'a> {
     /// A restore or a verification, which has the process to itself.
     Unlimited,
-    /// A search of the history, as by `cairn log`. It has smaller buffers, so that with its list of results it needs no more memory than a restore.
+    /// A search of the history, as by `cairn log`. It has smaller buffers, so that with its list of results
+    /// it needs no more memory than a restore.
     Search,
-    /// A drill, which runs within a member. The function receives the bytes of memory that are about to be allocated, and returns the reason if the replay must stop.
+    /// A drill, which runs within a member. The function receives the bytes of memory that are about to be
+    /// allocated, and returns the reason if the replay must stop.
     Shared(&'a dyn Fn(usize) -> Result<(), String>),
 }
 
@@ -80,7 +83,8 @@ impl<'a> Budget<'a> {
     /// The options of the replay's store.
     pub(crate) fn options(self) -> backend::Options {
         let options = backend::Options::sequential();
-        // A restore compresses values, since the machine's disk may fit the data only in that form. A drill has no memory to train a compression dictionary.
+        // A restore compresses values, since the machine's disk may fit the data only in that form. A drill
+        // has no memory to train a compression dictionary.
         match self {
             Budget::Unlimited => backend::Options { compresses: true, ..options },
             Budget::Search => backend::Options { cache_bytes: 2 * STEP, flush_bytes: 2 * STEP, ..options },

@@ -1,13 +1,14 @@
-//! What the folder of a cluster contains: its manifests, the timelines that they form, and which of these is the latest.
+//! What the folder of a cluster contains: its manifests, the timelines that they form, and which of these is
+//! the latest.
 //!
-//! Order never comes from a clock or a counter. Each manifest names the manifests that precede it (`after`). A writer lists
-//! another writer's manifest there for one of two reasons:
+//! Order never comes from a clock or a counter. Each manifest names the manifests that precede it (`after`).
+//! A writer lists another writer's manifest there for one of two reasons:
 //!
 //! - its own log contains the manifest's last entry, so both are part of one log; or
 //! - the manifest existed when the writer's timeline began, so the new timeline replaces the old one.
 //!
-//! A manifest that no other one follows is a *head*. Two heads mean that two clusters have written at the same time, and nothing
-//! in the folder shows which of them is the right one. Then the operator decides.
+//! A manifest that no other one follows is a *head*. Two heads mean that two clusters have written at the
+//! same time, and nothing in the folder shows which of them is the right one. Then the operator decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,10 +35,12 @@ pub(crate) const NO_INCREMENTS: u64 = u64::MAX;
 /// How many manifests of a group are tried if the newest ones are damaged.
 const FALLBACKS: usize = 3;
 
-/// The suffix of a marker in `published` by which an operator has retired the timeline that ends with that manifest.
+/// The suffix of a marker in `published` by which an operator has retired the timeline that ends with that
+/// manifest.
 pub(crate) const RETIRED: &str = ".retired";
 
-/// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not arrived.
+/// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not
+/// arrived.
 pub(crate) const DELETED: &str = ".deleted";
 
 /// The suffix of a note in `published` that an object was found damaged.
@@ -48,13 +51,16 @@ pub(crate) fn damage_note(object: &str) -> String {
     format!("{}{DAMAGED}", object.rsplit('/').next().unwrap_or(object))
 }
 
-/// The prefix of a note in `published` that makes a running leader read the folder. The prefix sorts after all markers, so the leader's polls list such notes.
+/// The prefix of a note in `published` that makes a running leader read the folder. The prefix sorts after
+/// all markers, so the leader's polls list such notes.
 pub(crate) const RECHECK: &str = "recheck-";
 
-/// The suffix of a note in `published` that a new timeline has begun. The note is needed because the timeline's first full backup may be slow, or never finish.
+/// The suffix of a note in `published` that a new timeline has begun. The note is needed because the
+/// timeline's first full backup may be slow, or never finish.
 const BEGUN: &str = ".begun";
 
-/// The file name of the note that a timeline has begun at `revision`. `after` is the last manifest of the timeline that it replaces, or empty.
+/// The file name of the note that a timeline has begun at `revision`. `after` is the last manifest of the
+/// timeline that it replaces, or empty.
 pub(crate) fn beginning_note(revision: i64, after: &str) -> String {
     format!("{revision}-{after}{BEGUN}")
 }
@@ -118,7 +124,8 @@ pub struct Catalog {
     absorbed: BTreeMap<(Id, u64), (Id, u64)>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(ManifestName, String)>,
-    /// Manifests that were deleted on purpose, but still have a marker. Either the marker arrived late, or the first release has left it ([`legacy::may_have_pruned`]).
+    /// Manifests that were deleted on purpose, but still have a marker. Either the marker arrived late, or
+    /// the first release has left it ([`legacy::may_have_pruned`]).
     pub(crate) pruned: Vec<ManifestName>,
     /// The tails that have entries after the manifests of their timeline.
     pub(crate) tails: Vec<Tail>,
@@ -143,7 +150,8 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Reads the manifests. A listed manifest that cannot be found has usually been replaced, so the folder is listed again. The manifest counts as missing only if it is still listed then.
+    /// Reads the manifests. A listed manifest that cannot be found has usually been replaced, so the folder
+    /// is listed again. The manifest counts as missing only if it is still listed then.
     pub(crate) async fn of_manifests(archive: &Archive, cache: &mut Cache) -> Result<Catalog, Error> {
         let mut gone_before = BTreeSet::new();
         for _ in 0..LISTINGS {
@@ -173,8 +181,8 @@ impl Catalog {
         Ok(all)
     }
 
-    /// Lists the full backups, and the increments from an entry on. Called after the manifests were read, since objects are written
-    /// before their manifest.
+    /// Lists the full backups, and the increments from an entry on. Called after the manifests were read,
+    /// since objects are written before their manifest.
     pub(crate) async fn list_objects(&mut self, archive: &Archive, from: u64) -> Result<(), Error> {
         self.listed_from = from;
         let first = if from == 0 { String::new() } else { format!("{from:020}") };
@@ -192,7 +200,8 @@ impl Catalog {
         Catalog::list_manifests(archive, list_files(archive, PUBLISHED).await?).await
     }
 
-    /// Lists the manifests, and combines them with `markers`, which the caller has listed before. If `markers` is empty, a lost manifest goes unnoticed.
+    /// Lists the manifests, and combines them with `markers`, which the caller has listed before. If
+    /// `markers` is empty, a lost manifest goes unnoticed.
     pub(crate) async fn list_manifests(
         archive: &Archive,
         markers: BTreeMap<String, i64>,
@@ -289,7 +298,8 @@ impl Catalog {
         self.entries.get(self.entries.binary_search_by_key(&group, |entry| entry.name.group()).ok()?)
     }
 
-    /// The timelines, the oldest first. A timeline that has forked, because a member's disk was cloned, appears once for each branch.
+    /// The timelines, the oldest first. A timeline that has forked, because a member's disk was cloned,
+    /// appears once for each branch.
     pub fn timelines(&self) -> Vec<Timeline> {
         let of_writers = self.entries.chunk_by(|one, other| one.name.writer == other.name.writer);
         let lasts: Vec<&CatalogEntry> =
@@ -329,7 +339,8 @@ impl Catalog {
         other.name != one.name && !is_ordered
     }
 
-    /// Whether a later timeline has replaced the one that ends with this manifest, or an operator has retired it.
+    /// Whether a later timeline has replaced the one that ends with this manifest, or an operator has retired
+    /// it.
     fn is_replaced(&self, end: &CatalogEntry) -> bool {
         self.is_retired(&end.name) || self.is_followed(end)
     }
@@ -344,7 +355,8 @@ impl Catalog {
         other.follows(&end.name) || legacy::replaces(&self.entries, other, end)
     }
 
-    /// The revision at which a later timeline has begun that has no backup yet, if `timeline` was not written since.
+    /// The revision at which a later timeline has begun that has no backup yet, if `timeline` was not written
+    /// since.
     pub fn successor(&self, timeline: &Timeline) -> Option<i64> {
         let notes = self.markers.keys().filter_map(|file| parse_beginning(file));
         notes.filter(|(_, after)| *after == timeline.end.name.file).map(|(revision, _)| revision).max()
@@ -362,7 +374,8 @@ impl Catalog {
         self.broken.iter().filter(move |(name, _)| is_head(name))
     }
 
-    /// Returns the name and the last index of an increment that continues `timeline` although no manifest lists it. Its manifest is lost, or is about to be written.
+    /// Returns the name and the last index of an increment that continues `timeline` although no manifest
+    /// lists it. Its manifest is lost, or is about to be written.
     pub(crate) fn unlisted(&self, timeline: &Timeline) -> Option<(&str, u64)> {
         // This check would mask the planted faults that skip a manifest.
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
@@ -375,7 +388,8 @@ impl Catalog {
             let logs = self.entries.iter().map(|entry| &entry.manifest.log);
             logs.chain(self.tails.iter().map(|tail| &tail.log)).flatten().any(|part| part.name == name)
         };
-        // Different timelines reuse the same indexes. An increment may belong to another timeline's broken manifest if it lies in that manifest's range and was written before it.
+        // Different timelines reuse the same indexes. An increment may belong to another timeline's broken
+        // manifest if it lies in that manifest's range and was written before it.
         let is_of_other_timeline = |last: u64, written: i64| {
             self.broken.iter().any(|(name, _)| {
                 let published = self.markers.get(&name.file).or(self.written.get(&name.file));
@@ -414,7 +428,9 @@ impl Catalog {
             .collect()
     }
 
-    /// Returns [`Catalog::defects`], plus the objects in which a drill, a verification or pruning has found damage since they were written. A restore does not rely on those findings, and reads the objects itself.
+    /// Returns [`Catalog::defects`], plus the objects in which a drill, a verification or pruning has found
+    /// damage since they were written. A restore does not rely on those findings, and reads the objects
+    /// itself.
     pub fn known_defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
         self.listed(timeline)
             .filter_map(|object| self.known_defect(object).map(|why| (object.0.to_owned(), why)))
@@ -465,7 +481,8 @@ impl Catalog {
         self.entries.iter().map(|entry| entry.manifest.end_entry().0).chain(tails).max().unwrap_or(0)
     }
 
-    /// Estimates the bucket's current time: when a latest timeline was last written. Other manifests are ignored, since they may have later times if the bucket's clock was wrong.
+    /// Estimates the bucket's current time: when a latest timeline was last written. Other manifests are
+    /// ignored, since they may have later times if the bucket's clock was wrong.
     pub(crate) fn bucket_time(&self) -> i64 {
         self.timelines()
             .iter()

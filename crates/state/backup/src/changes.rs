@@ -1,6 +1,7 @@
 //! Lists the changes that raise no revision, such as those of users, leases and alarms.
 //!
-//! Because of them, one revision can have several states. Such a change may be the mistake that a restore is meant to undo, so a restore by revision reports each one with the `--index` of the state before it.
+//! Because of them, one revision can have several states. Such a change may be the mistake that a restore is
+//! meant to undo, so a restore by revision reports each one with the `--index` of the state before it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ const LISTED: usize = 20;
 /// The changes within one revision, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// The index of the state before each change, and what has changed. Equal changes that follow each other are listed once.
+    /// The index of the state before each change, and what has changed. Equal changes that follow each other
+    /// are listed once.
     pub(crate) listed: Vec<(u64, String)>,
     /// How many changes were omitted after the first one.
     omitted: u64,

@@ -1,6 +1,7 @@
 //! Checks an object against its SHA-256 while it is read.
 //!
-//! On a processor without SHA instructions, hashing is half of the work of a restore. A large object is therefore hashed on a separate thread.
+//! On a processor without SHA instructions, hashing is half of the work of a restore. A large object is
+//! therefore hashed on a separate thread.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{Builder, JoinHandle};
@@ -23,7 +24,8 @@ pub(crate) enum Checksum {
     OnThread(SyncSender<Bytes>, JoinHandle<HashState>),
 }
 
-/// The state of the hash. An etcd snapshot ends with a trailer, which is the SHA-256 of the body before it. The trailer is kept apart, so that one pass verifies it and also hashes the whole object.
+/// The state of the hash. An etcd snapshot ends with a trailer, which is the SHA-256 of the body before it.
+/// The trailer is kept apart, so that one pass verifies it and also hashes the whole object.
 pub(crate) struct HashState {
     body: Digest,
     /// The bytes of the body that have not arrived yet.
@@ -45,7 +47,8 @@ impl Checksum {
     pub(crate) fn new(size: u64, is_snapshot: bool) -> Result<Checksum, Error> {
         let left = if is_snapshot && bolt::digest::is_present(size) { size - LENGTH as u64 } else { size };
         let mut state = HashState { body: Digest::default(), left, trailer: Vec::new() };
-        // A background job pauses in proportion to the work of its own thread, so it must hash on that thread.
+        // A background job pauses in proportion to the work of its own thread, so it must hash on that
+        // thread.
         if size < THREAD_THRESHOLD || pace::is_background() {
             return Ok(Checksum::Inline(Box::new(state)));
         }

@@ -1,6 +1,8 @@
-//! Chooses among the clusters that have backups at a URL, and lists the caveats of the selected state for the operator. Every command that reads a state begins here, and so does `--restore-if-empty` (`unattended`).
+//! Chooses among the clusters that have backups at a URL, and lists the caveats of the selected state for the
+//! operator. Every command that reads a state begins here, and so does `--restore-if-empty` (`unattended`).
 //!
-//! A restore with other members gives a cluster a new ID, so one cluster can have backups under several IDs: see `relatives`.
+//! A restore with other members gives a cluster a new ID, so one cluster can have backups under several IDs:
+//! see `relatives`.
 
 use std::fmt;
 use std::time::Duration;
@@ -51,7 +53,8 @@ impl Store {
         Ok(all)
     }
 
-    /// Selects the cluster as [`Store::archive`] does, and then waits until it is clear which of its timelines has the requested state.
+    /// Selects the cluster as [`Store::archive`] does, and then waits until it is clear which of its
+    /// timelines has the requested state.
     ///
     /// # Errors
     /// As for [`Store::archive`].
@@ -80,7 +83,8 @@ impl Store {
         self.among(all, &relatives, wanted).await
     }
 
-    /// Selects one of the archives in `all`. Several IDs count as one cluster if successive restores have given them to it.
+    /// Selects one of the archives in `all`. Several IDs count as one cluster if successive restores have
+    /// given them to it.
     pub(crate) async fn among(
         &self,
         mut all: Vec<Archive>,
@@ -123,7 +127,8 @@ impl Store {
             .ok_or_else(|| Error::Ambiguous(format!("{why}{choices}")))
     }
 
-    /// Returns the cluster ID whose backups have the requested state. That is `own`, the ID of the running cluster, unless only an earlier ID has the state.
+    /// Returns the cluster ID whose backups have the requested state. That is `own`, the ID of the running
+    /// cluster, unless only an earlier ID has the state.
     ///
     /// # Errors
     /// Lists the other IDs that have the state, if `own` is not known to have replaced them.
@@ -138,7 +143,8 @@ impl Store {
             .ok_or_else(|| Vec::from_iter(having))
     }
 
-    /// Reads the timelines of all clusters at the URL. Unreadable backups are reported and skipped, so that they do not prevent an operator's restore.
+    /// Reads the timelines of all clusters at the URL. Unreadable backups are reported and skipped, so that
+    /// they do not prevent an operator's restore.
     async fn relatives(&self) -> Relatives {
         let report = |error: &Error| {
             (self.report)(&format!(
@@ -153,7 +159,8 @@ impl Store {
         Relatives::of(&all)
     }
 
-    /// Reads the timelines of all clusters at the URL. If `cluster` was just restored, this first waits until its source cluster would have written again if it were running.
+    /// Reads the timelines of all clusters at the URL. If `cluster` was just restored, this first waits until
+    /// its source cluster would have written again if it were running.
     async fn settled(&self, cluster: u64) -> Relatives {
         let all = self.relatives().await;
         let Some(successor) = all.successor(cluster) else { return all };
@@ -168,7 +175,8 @@ impl Store {
 }
 
 impl Choice {
-    /// The ID that the cluster has now. After a restore with other members, it differs from the ID of the selected backups.
+    /// The ID that the cluster has now. After a restore with other members, it differs from the ID of the
+    /// selected backups.
     pub fn present_id(&self) -> u64 {
         self.relatives.successor(self.archive.cluster).unwrap_or(self.archive.cluster)
     }
@@ -183,7 +191,8 @@ impl Choice {
         }
         let competitors = found.retired_competitors.iter().filter(|_| self.wanted.timeline.is_none());
         caveats.extend(competitors.map(|(timeline, end)| Caveat::RetiredCompetitor(*timeline, *end)));
-        // The newest timeline may be of machines that were started without their data, and have backed up an empty cluster. So an older timeline with data is mentioned.
+        // The newest timeline may be of machines that were started without their data, and have backed up an
+        // empty cluster. So an older timeline with data is mentioned.
         let other = self
             .relatives
             .alternative(cluster, found.timeline)
@@ -204,7 +213,8 @@ impl Choice {
         caveats
     }
 
-    /// Reports the caveats of `found`. Returns `found` with the highest revision and term of all clusters at the URL.
+    /// Reports the caveats of `found`. Returns `found` with the highest revision and term of all clusters at
+    /// the URL.
     pub fn report_caveats(&self, found: RestorePoint) -> RestorePoint {
         self.caveats(&found).iter().for_each(|caveat| (self.report)(&caveat.to_string()));
         RestorePoint {
@@ -228,7 +238,8 @@ pub enum Caveat {
     RetiredCompetitor(Id, Moment),
     /// An earlier timeline has data too. Has its ID and its last state.
     OtherTimeline(Id, Moment),
-    /// A timeline under another ID of the cluster has data too. Has that cluster ID, the timeline and its last state.
+    /// A timeline under another ID of the cluster has data too. Has that cluster ID, the timeline and its
+    /// last state.
     OtherId(u64, Id, Moment),
     /// A key was given, but the named full backup is not encrypted.
     Unencrypted(String),

@@ -1,7 +1,7 @@
 //! The stored form of an object: compressed, then encrypted. Both steps are optional.
 //!
-//! A compressed object is a sequence of zstd frames, which `zstd -d` reads. A skippable frame before each one has its length, so
-//! that a reader knows when a frame has arrived completely.
+//! A compressed object is a sequence of zstd frames, which `zstd -d` reads. A skippable frame before each one
+//! has its length, so that a reader knows when a frame has arrived completely.
 
 use bolt::digest::Digest;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -132,7 +132,8 @@ pub(crate) trait Sink: FnMut(Bytes) -> Result<(), Error> {}
 impl<F: FnMut(Bytes) -> Result<(), Error>> Sink for F {}
 
 impl Decoder {
-    /// Begins to decode the object `name`. `stored` is absent for the objects of the first release: see `legacy`.
+    /// Begins to decode the object `name`. `stored` is absent for the objects of the first release: see
+    /// `legacy`.
     pub(crate) fn new(name: &str, stored: Option<&Stored>, keys: &Keys) -> Result<Decoder, Error> {
         let decryptor = keys.decryptor(name, stored.and_then(|stored| stored.key.as_deref()))?;
         let waiting = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);

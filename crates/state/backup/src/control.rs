@@ -1,4 +1,5 @@
-//! The interface between a member and its backup writer: the member reads the status, requests backups, and stops the writer.
+//! The interface between a member and its backup writer: the member reads the status, requests backups, and
+//! stops the writer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,9 @@ use crate::gaps::Gap;
 use crate::manifest::{Full, Id, Manifest};
 use crate::source_cluster::SourceCluster;
 
-/// A round that makes no progress for this long is reported. Calls to a file system have no timeout, so such a round may never return an error. Rounds begin every 20 seconds, so a location that hangs is reported within a minute.
+/// A round that makes no progress for this long is reported. Calls to a file system have no timeout, so such
+/// a round may never return an error. Rounds begin every 20 seconds, so a location that hangs is reported
+/// within a minute.
 const STALLED: Duration = Duration::from_secs(38);
 
 /// The state of the backups, as far as this member has checked it. Empty unless it leads.
@@ -23,9 +26,11 @@ pub struct Status {
     pub timeline: Option<Id>,
     /// The newest state that can be restored with the member's keys.
     pub newest: Option<Moment>,
-    /// The oldest state from which every state up to `newest` can be restored, as far as the last listing showed.
+    /// The oldest state from which every state up to `newest` can be restored, as far as the last listing
+    /// showed.
     pub oldest: Option<Moment>,
-    /// The time of the last full backup in seconds since 1970, and its size in bytes. The time also advances when a scheduled backup is skipped because nothing has changed.
+    /// The time of the last full backup in seconds since 1970, and its size in bytes. The time also advances
+    /// when a scheduled backup is skipped because nothing has changed.
     pub full: Option<(i64, u64)>,
     /// The failed attempts since the last success.
     pub failures: u64,
@@ -50,7 +55,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// The problems to report: all that makes a restore without flags fail or uncertain, and all that lets the bucket grow.
+    /// The problems to report: all that makes a restore without flags fail or uncertain, and all that lets
+    /// the bucket grow.
     pub fn problems(&self) -> impl Iterator<Item = (Kind, String)> {
         let error = self.error.iter().map(|error| (Kind::BackupFails, error.clone()));
         let conflicts = self.conflicts.iter().map(|other| (Kind::BackupConflict, conflict_text(*other)));
@@ -103,7 +109,8 @@ pub(crate) struct State {
     pub(crate) status: Status,
     /// The published manifest that ends with `status.newest`.
     pub(crate) published: Option<Arc<Manifest>>,
-    /// While a full backup is being written: the index of an entry before its state. The log after that entry is needed.
+    /// While a full backup is being written: the index of an entry before its state. The log after that entry
+    /// is needed.
     pub(crate) full_after: Option<u64>,
     /// When the running round began, or last published a manifest.
     pub(crate) progressed_at: Option<Instant>,
@@ -117,7 +124,8 @@ pub(crate) struct State {
     pub(crate) flushes: Vec<Reply<()>>,
     /// Callers that wait for a full backup.
     pub(crate) fulls: Vec<Reply<Full>>,
-    /// Whether a caller in `fulls` has passed `--start-over`, which lets the backups begin again at a location that is away.
+    /// Whether a caller in `fulls` has passed `--start-over`, which lets the backups begin again at a
+    /// location that is away.
     pub(crate) may_start_over: bool,
 }
 
@@ -151,7 +159,9 @@ impl Control {
         self.state.lock().source_clusters.clone()
     }
 
-    /// The index after which the writer needs the log; none while increments are failing. During the upload of a large backup, clients may write more than the WAL retains for a failing writer, so a healthy writer pins the log.
+    /// The index after which the writer needs the log; none while increments are failing. During the upload
+    /// of a large backup, clients may write more than the WAL retains for a failing writer, so a healthy
+    /// writer pins the log.
     pub fn log_needed_after(&self) -> Option<u64> {
         let state = self.state.lock();
         let published = state.published.as_ref().filter(|_| state.status.failures == 0);
@@ -210,7 +220,8 @@ impl Control {
         self.is_winding_down.send_replace(true);
     }
 
-    /// Cancels the work of [`crate::run`], makes it save all that the member has applied, and makes it return after `limit` at the latest.
+    /// Cancels the work of [`crate::run`], makes it save all that the member has applied, and makes it return
+    /// after `limit` at the latest.
     pub fn finish(&self, limit: Duration) {
         self.wind_down();
         self.finish_within.send_replace(Some(limit));

@@ -1,8 +1,8 @@
 //! The restore drill: the leader restores its newest backup from time to time, to prove that this works.
 //!
-//! Listings show that objects exist; only reading them shows that they are intact. If a drill finds damage, the writer stops
-//! reporting that backup and writes a new full one. The manifests have the time of the last success and the cause of a
-//! later failure, so both survive leader changes.
+//! Listings show that objects exist; only reading them shows that they are intact. If a drill finds damage,
+//! the writer stops reporting that backup and writes a new full one. The manifests have the time of the last
+//! success and the cause of a later failure, so both survive leader changes.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ pub(crate) async fn run(
     attempts: &Attempts<'_, impl Source>,
 ) {
     let Some(schedule) = schedule else { return std::future::pending().await };
-    // When this leader first had a backup, or last attempted a drill, by the monotonic clock and by the wall clock.
+    // When this leader first had a backup, or last attempted a drill, by the monotonic clock and by the wall
+    // clock.
     let mut waiting_since = None;
     let mut was_skipped = false;
     loop {
@@ -67,7 +68,8 @@ pub(crate) async fn run(
             Err(Error::Skipped(_)) => {}
             // The writer reports a location that is away, which is no evidence of damaged backups.
             Err(Error::Away(_)) => {}
-            // The backup was pruned during the drill. The next drill starts at once, with the new full backup.
+            // The backup was pruned during the drill. The next drill starts at once, with the new full
+            // backup.
             Err(error) if error.is_missing() && current.full.name != manifest.full.name => continue,
             Err(error) => {
                 tracing::error!(%error, "the restore drill failed");

@@ -1,6 +1,8 @@
 //! Encryption of objects with a key file.
 //!
-//! Objects are encrypted with AES-256-GCM in chunks, so that a large object needs little memory. Each object has its own key, which HKDF derives from the key file and a random salt, so nonces can count from zero. The last chunk is marked, so a truncated object fails to decrypt:
+//! Objects are encrypted with AES-256-GCM in chunks, so that a large object needs little memory. Each object
+//! has its own key, which HKDF derives from the key file and a random salt, so nonces can count from zero.
+//! The last chunk is marked, so a truncated object fails to decrypt:
 //!
 //! ```text
 //! "CAIRNENC" 1 salt(32) | chunk 0 (64 KiB) tag(16) | chunk 1 tag | … | last chunk tag
@@ -67,7 +69,8 @@ impl Keys {
         Ok(Keys { list, is_off, misspelled: None })
     }
 
-    /// The keys of a member that has the unknown setting `name`, which is probably a misspelled `--backup-key-file`. Such a member writes no backups.
+    /// The keys of a member that has the unknown setting `name`, which is probably a misspelled
+    /// `--backup-key-file`. Such a member writes no backups.
     pub fn misspelled(name: &str) -> Keys {
         Keys { misspelled: Some(name.to_owned()), ..Keys::default() }
     }
@@ -102,7 +105,8 @@ impl Keys {
         self.list.iter().any(|key| key.id() == id)
     }
 
-    /// Begins to decrypt the object `name` with the key `id`. If the manifest names no key, all keys are tried. An object that is not encrypted passes unchanged.
+    /// Begins to decrypt the object `name` with the key `id`. If the manifest names no key, all keys are
+    /// tried. An object that is not encrypted passes unchanged.
     pub(crate) fn decryptor(&self, name: &str, id: Option<&str>) -> Result<Decryptor, Error> {
         let fits = |key: &&Key| id.is_none_or(|id| key.id() == id);
         let file_keys: Vec<Key> = self.list.iter().filter(fits).cloned().collect();
@@ -200,7 +204,8 @@ impl Encryptor {
     /// Adds plain bytes. [`Encryptor::take`] returns the chunks that are encrypted so far.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.waiting.extend_from_slice(bytes);
-        // Which chunk is the last is known only at the end, so a full chunk waits until another byte follows it.
+        // Which chunk is the last is known only at the end, so a full chunk waits until another byte follows
+        // it.
         while self.waiting.len() > CHUNK {
             let chunk = self.waiting.split_to(CHUNK);
             self.encrypt(chunk, false)?;

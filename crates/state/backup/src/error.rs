@@ -25,7 +25,8 @@ pub enum Error {
     },
     /// An object is encrypted, and none of the given keys decrypts it.
     Key(String),
-    /// The location is not the one that the cluster has recorded, so it is not written, and its contents are not trusted.
+    /// The location is not the one that the cluster has recorded, so it is not written, and its contents are
+    /// not trusted.
     Away(String),
     /// Several timelines of the cluster match the request. The message lists them.
     Ambiguous(String),
@@ -61,7 +62,8 @@ impl Error {
         }
     }
 
-    /// The name of the object, if the bucket has moved it to an archival storage class, from which it must be restored before it can be read.
+    /// The name of the object, if the bucket has moved it to an archival storage class, from which it must be
+    /// restored before it can be read.
     pub(crate) fn archived(&self) -> Option<&str> {
         // The error codes of S3 and Azure. `object_store` has them only in its messages.
         const CODES: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];

@@ -1,8 +1,10 @@
 //! Reads keys from backups without writing to a disk.
 //!
-//! Whether an entry changes a key, and which revision it gets, can depend on other keys: on those that it compares, deletes or
-//! updates in part, and on those with a lease. It depends on the *value* of another key only if a transaction compares that value.
-//! So the increments are read twice: a scan collects the keys that entries depend on, and then they are replayed. The replay runs in memory, on a state without history that has only these keys and values.
+//! Whether an entry changes a key, and which revision it gets, can depend on other keys: on those that it
+//! compares, deletes or updates in part, and on those with a lease. It depends on the *value* of another key
+//! only if a transaction compares that value. So the increments are read twice: a scan collects the keys that
+//! entries depend on, and then they are replayed. The replay runs in memory, on a state without history that
+//! has only these keys and values.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::pin::pin;
@@ -29,7 +31,8 @@ use crate::replay::{LoadedFull, Progress, Replay, read_pairs};
 use crate::search::{Reached, RestorePoint, Search, Until, Wanted, find};
 use crate::timeline::Route;
 
-/// The most key ranges in `Needed::inspected`. With more, keeping all keys is faster than comparing each key with all ranges.
+/// The most key ranges in `Needed::inspected`. With more, keeping all keys is faster than comparing each key
+/// with all ranges.
 const MAX_RANGES: usize = 64;
 
 /// Returns whether the caller needs the values of a key.
@@ -76,7 +79,8 @@ async fn read_by_any_route(
     }
 }
 
-/// Opens the full backup of a route in memory, with only the keys that the replay needs. Each entry must pass through [`Needed::reduce`] before it is applied. The `wanted` keys keep their values.
+/// Opens the full backup of a route in memory, with only the keys that the replay needs. Each entry must pass
+/// through [`Needed::reduce`] before it is applied. The `wanted` keys keep their values.
 pub(crate) async fn in_memory<'a>(
     archive: &Archive,
     route: &Route,
@@ -135,7 +139,8 @@ impl KeySet {
         self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
     }
 
-    /// Adds a key or a range. The bytes are copied, since a reference to them would keep their whole increment in memory.
+    /// Adds a key or a range. The bytes are copied, since a reference to them would keep their whole
+    /// increment in memory.
     fn add(&mut self, key: &[u8], range_end: &[u8]) {
         if range_end.is_empty() {
             self.keys.insert(key.to_vec());
@@ -232,7 +237,8 @@ type Row = (Vec<u8>, Vec<u8>);
 struct Rows<'a> {
     needed: &'a Needed<'a>,
     current: HashMap<Vec<u8>, Row>,
-    /// The newest row. It is always kept, even if it is a deletion, because it determines the store's revision.
+    /// The newest row. It is always kept, even if it is a deletion, because it determines the store's
+    /// revision.
     last: Row,
 }
 

@@ -1,4 +1,5 @@
-//! An object store in memory for tests. It can delay or lose requests and responses, refuse writes, and simulate a network share that is unmounted.
+//! An object store in memory for tests. It can delay or lose requests and responses, refuse writes, and
+//! simulate a network share that is unmounted.
 
 use std::fmt;
 use std::ops::Range;
@@ -21,7 +22,8 @@ use parking_lot::Mutex;
 
 use crate::{Objects, Place};
 
-/// A hook that is called for each request and each response. It may wait, and returns true if the message is lost.
+/// A hook that is called for each request and each response. It may wait, and returns true if the message is
+/// lost.
 type LossHook = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// One client of the simulated store, with its own faults.
@@ -105,7 +107,8 @@ pub struct Usage {
 }
 
 impl FailingStore {
-    /// Creates an empty store. `is_lost` is called for each request and each response, and returns true to lose it.
+    /// Creates an empty store. `is_lost` is called for each request and each response, and returns true to
+    /// lose it.
     pub fn new<Waits>(is_lost: impl Fn() -> Waits + Send + Sync + 'static) -> FailingStore
     where
         Waits: Future<Output = bool> + Send + 'static,

@@ -1,7 +1,8 @@
 //! Stores backup objects as files in a directory.
 //!
-//! The folder is often on the disk of the log. If a backup were synced as a whole, the log's syncs would wait until it is written.
-//! So files are written and read at the pace of the calling thread: see [`backend::pace`].
+//! The folder is often on the disk of the log. If a backup were synced as a whole, the log's syncs would wait
+//! until it is written. So files are written and read at the pace of the calling thread: see
+//! [`backend::pace`].
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, Metadata, Permissions};
@@ -13,7 +14,8 @@ use std::time::Duration;
 use backend::pace::{self, Disk, Pace, STEP, SteppedFile};
 use bytes::Bytes;
 
-/// Increments must keep up with the clients' writes, even on a disk with slow syncs. So the write of a file of up to [`SMALL_FILE`] bytes stops pausing for other disk users after [`SMALL_FILE_PATIENCE`].
+/// Increments must keep up with the clients' writes, even on a disk with slow syncs. So the write of a file
+/// of up to [`SMALL_FILE`] bytes stops pausing for other disk users after [`SMALL_FILE_PATIENCE`].
 const SMALL_FILE: u64 = 16 << 20;
 const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 
@@ -22,7 +24,9 @@ const REMOVING: &str = ".removing";
 
 /// Creates a folder and its parents. Only the owner may read them, since backups contain all data.
 ///
-/// `marker` is the path of the location marker. A missing folder above that path is not created: the location has disappeared since it was checked, and a new empty folder would look as if the backups had been deleted.
+/// `marker` is the path of the location marker. A missing folder above that path is not created: the location
+/// has disappeared since it was checked, and a new empty folder would look as if the backups had been
+/// deleted.
 fn create(dir: &Path, marker: Option<&Path>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -38,7 +42,8 @@ fn create(dir: &Path, marker: Option<&Path>) -> io::Result<()> {
     }
 }
 
-/// Writes a file, which gets its name only once all of it is on the disk. The data is complete after `size` bytes, or at an empty piece.
+/// Writes a file, which gets its name only once all of it is on the disk. The data is complete after `size`
+/// bytes, or at an empty piece.
 pub(crate) fn write(
     path: &Path,
     marker: Option<&Path>,
@@ -49,7 +54,8 @@ pub(crate) fn write(
     let dir = path.parent().unwrap_or(path);
     create(dir, marker).map_err(to_error)?;
     let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(to_error)?;
-    // The lock shows `remove_unfinished` that this process still runs. On a file system without locks, that function uses the file's age.
+    // The lock shows `remove_unfinished` that this process still runs. On a file system without locks, that
+    // function uses the file's age.
     let _ = file.try_lock();
     let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(to_error);
     let written = fill(&file, size, pieces, to_error).and_then(|()| publish());
@@ -59,7 +65,8 @@ pub(crate) fn write(
     written
 }
 
-/// Creates the temporary file `PATH#NUMBER`. [`remove_unfinished`] recognizes it by the `#`, and listings omit it.
+/// Creates the temporary file `PATH#NUMBER`. [`remove_unfinished`] recognizes it by the `#`, and listings
+/// omit it.
 fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
     let mut number = 1;
     loop {
@@ -73,7 +80,8 @@ fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
     }
 }
 
-/// Creates a file that the same users can read as its folder. If the file gets another group than the folder, the folder's group needs the file's read permission for others.
+/// Creates a file that the same users can read as its folder. If the file gets another group than the folder,
+/// the folder's group needs the file's read permission for others.
 fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
     let allowed = dir.mode() & 0o666 | 0o600;
     let for_others = (allowed & 0o040) >> 3;
@@ -82,7 +90,8 @@ fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
         && let Ok(own) = file.metadata()
         && own.gid() == dir.gid()
     {
-        // A failure is ignored: some shares have fixed modes, and the folder's mode keeps other users out anyway.
+        // A failure is ignored: some shares have fixed modes, and the folder's mode keeps other users out
+        // anyway.
         let _ = file.set_permissions(Permissions::from_mode(own.mode() & allowed));
     }
     Ok(file)
@@ -114,7 +123,8 @@ fn fill(
 /// The finished files and the folders in `dir` whose names are `from` or later.
 ///
 /// # Errors
-/// A system call fails, other than for an entry that was removed meanwhile. A partial listing would be dangerous, since pruning deletes the objects of a manifest that is not listed.
+/// A system call fails, other than for an entry that was removed meanwhile. A partial listing would be
+/// dangerous, since pruning deletes the objects of a manifest that is not listed.
 pub(crate) fn entries(dir: &Path, from: &str) -> io::Result<Vec<(String, Metadata)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -138,7 +148,8 @@ pub(crate) fn read_step(file: &File, disk: &Disk) -> io::Result<Bytes> {
     Ok(step.into())
 }
 
-/// Removes a file below `dir`. A large file is freed in steps, since freeing it at once would stall the disk. A process that is copying the file still reads all of it.
+/// Removes a file below `dir`. A large file is freed in steps, since freeing it at once would stall the disk.
+/// A process that is copying the file still reads all of it.
 pub(crate) fn remove(dir: &Path, disk: &Disk, path: &Path) -> io::Result<()> {
     let size = path.symlink_metadata()?.len();
     if size > SMALL_FILE
@@ -154,7 +165,8 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Removes the temporary files whose writer has exited, in all subfolders of `dir`. Files that were last written before the time `before` are removed even if they are locked.
+/// Removes the temporary files whose writer has exited, in all subfolders of `dir`. Files that were last
+/// written before the time `before` are removed even if they are locked.
 pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
     for folder in std::fs::read_dir(dir)? {
         let folder = folder?;
@@ -169,7 +181,8 @@ pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
         for file in std::fs::read_dir(folder.path())? {
             let file = file?;
             if file.file_name().to_string_lossy().contains('#') && is_abandoned(&file.path(), before) {
-                // A failure is ignored: another leader may have removed the file, and the removal is retried after the next full backup.
+                // A failure is ignored: another leader may have removed the file, and the removal is retried
+                // after the next full backup.
                 let _ = std::fs::remove_file(file.path());
             }
         }
@@ -177,7 +190,8 @@ pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a temporary file has no writer any longer. A writer locks its file before the first byte, so an empty file without a lock may still be in use.
+/// Whether a temporary file has no writer any longer. A writer locks its file before the first byte, so an
+/// empty file without a lock may still be in use.
 fn is_abandoned(path: &Path, before: i64) -> bool {
     // NFS locks only files that are open for writing.
     let Ok(file) = File::options().write(true).open(path) else { return false };

@@ -1,4 +1,6 @@
-//! Decides how much of its folder a leader checks in each round, so that the cost of a round does not grow with the folder. A poll has *news* if it finds a file of another process, or misses the leader's own marker.
+//! Decides how much of its folder a leader checks in each round, so that the cost of a round does not grow
+//! with the folder. A poll has *news* if it finds a file of another process, or misses the leader's own
+//! marker.
 //!
 //! | step | lists | when |
 //! |---|---|---|
@@ -8,7 +10,8 @@
 //! | audit | the full backups, and the increments of the newest | after a poll with news, and after a pause |
 //! | inventory | all increments | with the first audit, and after a pause |
 //!
-//! The pauses before the next audit and the next inventory are proportional to the number of names that were listed.
+//! The pauses before the next audit and the next inventory are proportional to the number of names that were
+//! listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,13 +23,16 @@ use crate::manifest::{Id, IncrementName, LOGS, Manifest, ManifestName, Owner, PU
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Timeline};
 
-/// The shortest pause between spot checks, and the longest between polls. The first round after this pause notices a loss within a minute. A round with an increment is safe without a poll, since its manifest shows any conflict to readers.
+/// The shortest pause between spot checks, and the longest between polls. The first round after this pause
+/// notices a loss within a minute. A round with an increment is safe without a poll, since its manifest shows
+/// any conflict to readers.
 const POLLS: Duration = Duration::from_secs(35);
 
 /// How many of the newest increments a spot check lists.
 const SPOT_CHECKED: usize = 180;
 
-/// How long after an election or news every round scans all manifests. Within that time, a former leader finishes its uploads, and a competing cluster responds.
+/// How long after an election or news every round scans all manifests. Within that time, a former leader
+/// finishes its uploads, and a competing cluster responds.
 pub(crate) const SCAN_PERIOD: Duration = Duration::from_secs(55);
 
 /// The shortest pause between audits.
@@ -42,7 +48,8 @@ const INVENTORY_PER_NAME: Duration = Duration::from_secs(8);
 pub(crate) struct FolderChecks {
     /// The files in `published` at the last scan.
     markers: BTreeMap<String, i64>,
-    /// The leader's own marker at the last poll or scan. Polls list from this name on, since the markers of a copy of the cluster sort after it.
+    /// The leader's own marker at the last poll or scan. Polls list from this name on, since the markers of a
+    /// copy of the cluster sort after it.
     own: Option<String>,
     poll_due: Duration,
     /// The time until which every round scans. `None` if that period begins with the next successful scan.
@@ -51,7 +58,8 @@ pub(crate) struct FolderChecks {
     inventory_due: Duration,
     /// The unusable objects, each as of the last listing that included it.
     pub(crate) defects: Defects,
-    /// The full backup at which each restorable range begins, oldest first. Spot checks test the first, which a cleanup by age would delete, and the last, which begins the range that the status reports.
+    /// The full backup at which each restorable range begins, oldest first. Spot checks test the first, which
+    /// a cleanup by age would delete, and the last, which begins the range that the status reports.
     pub(crate) range_starts: Vec<String>,
 }
 
@@ -87,8 +95,9 @@ impl FolderChecks {
         Ok(())
     }
 
-    /// Makes an audit due if the newest backup has lost an object, or if the first or the last of `range_starts` is gone.
-    /// `manifest` is the newest manifest, with the path of its last published version that is not a segment.
+    /// Makes an audit due if the newest backup has lost an object, or if the first or the last of
+    /// `range_starts` is gone. `manifest` is the newest manifest, with the path of its last published version
+    /// that is not a segment.
     pub(crate) async fn spot_check(
         &mut self,
         archive: &Archive,
@@ -147,7 +156,8 @@ impl FolderChecks {
     }
 }
 
-/// Whether the full backup and the newest increments of `manifest` exist, and the manifest at the path `whole` does.
+/// Whether the full backup and the newest increments of `manifest` exist, and the manifest at the path
+/// `whole` does.
 async fn has_objects(archive: &Archive, manifest: &Manifest, whole: &str) -> Result<bool, Error> {
     let objects = &archive.objects;
     if !objects.exists(&manifest.full.name).await? || !objects.exists(whole).await? {

@@ -1,6 +1,9 @@
 //! The revisions that the backups should have, but that cannot be restored.
 //!
-//! A gap arises when the WAL has dropped entries before they were backed up, or when objects are lost. A listing alone cannot show gaps: pruning also leaves holes between old backups, and deletes the manifests that reveal a loss. So the leader records the gaps that it has found in its manifests. `cairn status`, the metrics and `cairn backup list` all read them through [`current`].
+//! A gap arises when the WAL has dropped entries before they were backed up, or when objects are lost. A
+//! listing alone cannot show gaps: pruning also leaves holes between old backups, and deletes the manifests
+//! that reveal a loss. So the leader records the gaps that it has found in its manifests. `cairn status`, the
+//! metrics and `cairn backup list` all read them through [`current`].
 
 use std::fmt;
 
@@ -70,7 +73,8 @@ pub(crate) fn current(mut gaps: Vec<Gap>, ranges: &[(Moment, Moment)]) -> Vec<Ga
 }
 
 impl Timeline {
-    /// The gaps that have not aged out: those that its leaders have listed, and those that the `defects` cause.
+    /// The gaps that have not aged out: those that its leaders have listed, and those that the `defects`
+    /// cause.
     pub fn gaps(&self, defects: &Defects) -> Vec<Gap> {
         let uptime = Uptime::of(self);
         let now = uptime.total();

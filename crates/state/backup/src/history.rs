@@ -1,8 +1,9 @@
-//! Replays the backups of one timeline, so that `cairn log` and `cairn undo` can read changes that the cluster has compacted.
+//! Replays the backups of one timeline, so that `cairn log` and `cairn undo` can read changes that the
+//! cluster has compacted.
 //!
-//! Only a replay shows what an entry has changed, and a replay runs forwards from a full backup. A search for the newest change of
-//! some kind therefore replays the increments after the newest full backup, and then ever longer periods before it. That way the search reads
-//! each increment once, and few of the full backups.
+//! Only a replay shows what an entry has changed, and a replay runs forwards from a full backup. A search for
+//! the newest change of some kind therefore replays the increments after the newest full backup, and then
+//! ever longer periods before it. That way the search reads each increment once, and few of the full backups.
 
 use apply::Shared;
 use time_index::{Moment, time_text};
@@ -82,7 +83,8 @@ impl History {
     /// Why an object with changes after revision `after` and up to `until` cannot be used.
     pub fn damage(&self, after: i64, until: i64) -> Option<&str> {
         let parts = self.timeline.parts(&Defects::new());
-        // The increment that contains `until` may end at a later revision. A damaged increment that raises no revision also interrupts a replay.
+        // The increment that contains `until` may end at a later revision. A damaged increment that raises no
+        // revision also interrupts a replay.
         let last = parts.iter().map(|part| part.revision).filter(|end| *end >= until).min().unwrap_or(until);
         let parts =
             parts.iter().filter(|part| (after..=last).contains(&part.revision)).map(|part| &part.name);
@@ -91,7 +93,8 @@ impl History {
         parts.chain(fulls).find_map(|name| self.defects.get(name)).map(String::as_str)
     }
 
-    /// Describes a gap for a message: the revisions after `after` and up to `until`, which cannot be replayed, and the cause.
+    /// Describes a gap for a message: the revisions after `after` and up to `until`, which cannot be
+    /// replayed, and the cause.
     pub fn gap(&self, after: i64, until: i64) -> String {
         let from = self.listed().filter(|state| state.revision <= after).map(|state| state.time).max();
         let to = self.listed().filter(|state| state.revision >= until).map(|state| state.time).min();
@@ -104,9 +107,11 @@ impl History {
         )
     }
 
-    /// Returns a route that passes the state of `revision`, and continues to revision `until` or to the next gap.
+    /// Returns a route that passes the state of `revision`, and continues to revision `until` or to the next
+    /// gap.
     ///
-    /// The route begins `earlier` full backups before the last one that precedes that state. It never begins before a gap, or before the last full backup at or below revision `floor`.
+    /// The route begins `earlier` full backups before the last one that precedes that state. It never begins
+    /// before a gap, or before the last full backup at or below revision `floor`.
     ///
     /// # Errors
     /// No route passes that state.
@@ -138,7 +143,8 @@ impl History {
         self.archive.keys.encrypts() && route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none())
     }
 
-    /// Excludes the object that a replay has found damaged, missing or archived from later routes, and returns the cause.
+    /// Excludes the object that a replay has found damaged, missing or archived from later routes, and
+    /// returns the cause.
     ///
     /// # Errors
     /// Returns `error` if it names no object, or one that is already excluded.
@@ -156,7 +162,8 @@ impl History {
         Ok(why)
     }
 
-    /// Replays a route with all keys and values, as a restore does, in a temporary file without a name. Returns the last state.
+    /// Replays a route with all keys and values, as a restore does, in a temporary file without a name.
+    /// Returns the last state.
     ///
     /// # Errors
     /// An object is damaged or missing, or the disk or the observer failed.

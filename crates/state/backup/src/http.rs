@@ -1,4 +1,5 @@
-//! The HTTP client for buckets. The library `object_store` implements the buckets' protocols. This module handles connections, proxies and certificates, with the TLS client that the rest of Cairn uses.
+//! The HTTP client for buckets. The library `object_store` implements the buckets' protocols. This module
+//! handles connections, proxies and certificates, with the TLS client that the rest of Cairn uses.
 
 use std::error::Error as StdError;
 use std::pin::Pin;
@@ -37,10 +38,12 @@ const CONNECT: Duration = Duration::from_secs(10);
 /// How long a request may make no progress. There is no limit for its whole duration.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the request that completes a multipart upload may make no progress. Joining the parts may last minutes.
+/// How long the request that completes a multipart upload may make no progress. Joining the parts may last
+/// minutes.
 const COMPLETION: Duration = Duration::from_secs(600);
 
-/// The bytes of a request that sockets may buffer. Their progress cannot be observed, so the timeout is extended by the time to send them.
+/// The bytes of a request that sockets may buffer. Their progress cannot be observed, so the timeout is
+/// extended by the time to send them.
 const BUFFERED: usize = 4 << 20;
 /// The lowest assumed rate of an upload, in bytes per second.
 const MIN_BYTES_PER_SECOND: usize = 100_000;
@@ -51,7 +54,8 @@ const PIECE: usize = 64 << 10;
 const NO_AWS: &str =
     "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine an IAM role";
 
-/// The paths at which the library queries a cloud's metadata service when it has no credentials, each with the advice to print if the query fails.
+/// The paths at which the library queries a cloud's metadata service when it has no credentials, each with
+/// the advice to print if the query fails.
 const METADATA: [(&str, &str); 4] = [
     ("/latest/api/token", NO_AWS),
     ("/latest/meta-data/iam/", NO_AWS),
@@ -278,7 +282,8 @@ fn rejections(request: &HttpRequest) -> &'static [u16] {
     }
 }
 
-/// The server has rejected a conditional write or a bulk delete. The library neither retries this error nor hides its type.
+/// The server has rejected a conditional write or a bulk delete. The library neither retries this error nor
+/// hides its type.
 #[derive(Debug)]
 struct Unsupported(StatusCode);
 

@@ -1,7 +1,8 @@
-//! The format of an increment: the entries that were committed since the previous increment, and the times of their states.
+//! The format of an increment: the entries that were committed since the previous increment, and the times of
+//! their states.
 //!
-//! The object is a protobuf message. Its fields never change their meaning; a reader refuses a `format` that it does not know.
-//! It is written in pieces, since concatenated messages are read as one.
+//! The object is a protobuf message. Its fields never change their meaning; a reader refuses a `format` that
+//! it does not know. It is written in pieces, since concatenated messages are read as one.
 
 use bytes::Bytes;
 use prost::Message;

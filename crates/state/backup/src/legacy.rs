@@ -1,4 +1,5 @@
-//! Reads the folders that releases before 0.7.0 have written. Such a folder cannot be converted, since a bucket may lock its objects.
+//! Reads the folders that releases before 0.7.0 have written. Such a folder cannot be converted, since a
+//! bucket may lock its objects.
 //!
 //! | written by | what differs |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | up to 0.4 | Manifests have no uptime. A leader of these releases mistakes segments for ordinary manifests, and may delete the manifest whose name has the index of the full backup. So a sealed manifest, on which segments depend, never has that name. |
 //! | up to 0.5 | Manifests name no members. |
 //!
-//! One folder can have manifests of several releases, also within one timeline. Absent fields need no code here: they have defaults.
+//! One folder can have manifests of several releases, also within one timeline. Absent fields need no code
+//! here: they have defaults.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +21,8 @@ use crate::manifest::{Id, ManifestName, Part};
 use crate::timeline::Timeline;
 use crate::times::periods;
 
-/// Derives the timeline, the writer and the sequence number for a manifest name of the first release, which has none of them.
+/// Derives the timeline, the writer and the sequence number for a manifest name of the first release, which
+/// has none of them.
 pub(crate) fn identity(history: u32, last: u64) -> (Id, Id, u64) {
     (Id(history.into()), Id(history.into()), last)
 }
@@ -29,7 +32,9 @@ fn is_history(timeline: Id) -> bool {
     timeline.0 <= u32::MAX.into()
 }
 
-/// Assigns each manifest of the first release to the newer timeline with the same history number, if there is exactly one. During an upgrade, a leader of the first release has kept the history number of the manifest that it continued.
+/// Assigns each manifest of the first release to the newer timeline with the same history number, if there is
+/// exactly one. During an upgrade, a leader of the first release has kept the history number of the manifest
+/// that it continued.
 pub(crate) fn assign_timelines(names: &mut [ManifestName]) {
     let named = names.iter().filter(|name| !name.is_legacy);
     let timelines: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.timeline)).collect();
@@ -53,7 +58,8 @@ pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) 
     entries.iter().any(|entry| is_later(&entry.name))
 }
 
-/// Whether `other` comes after the timeline that ends with `end`, if one of them is of the first release. A higher history number alone does not prove that, since two histories could be written at the same time.
+/// Whether `other` comes after the timeline that ends with `end`, if one of them is of the first release. A
+/// higher history number alone does not prove that, since two histories could be written at the same time.
 pub(crate) fn replaces(entries: &[CatalogEntry], other: &CatalogEntry, end: &CatalogEntry) -> bool {
     let own = entries.iter().filter(|entry| entry.name.history == other.name.history);
     (end.name.is_legacy || is_history(other.name.timeline))
@@ -61,7 +67,8 @@ pub(crate) fn replaces(entries: &[CatalogEntry], other: &CatalogEntry, end: &Cat
         && own.map(|entry| entry.manifest.full.time).min() >= Some(end.manifest.end().time)
 }
 
-/// Derives the spans of an increment of the first release, which stored only when each state was first seen. Returns no spans, and downloads nothing, unless the increment's first and last time satisfy `is_near`.
+/// Derives the spans of an increment of the first release, which stored only when each state was first seen.
+/// Returns no spans, and downloads nothing, unless the increment's first and last time satisfy `is_near`.
 pub(crate) async fn spans(
     archive: &Archive,
     timeline: &Timeline,
@@ -86,13 +93,15 @@ fn state_before(timeline: &Timeline, parts: &[&Part], part: &Part) -> Option<Mom
     states.find(|state| (part.first - 1..part.last).contains(&state.index))
 }
 
-/// The time of the last increment of the first release. Those increments have no periods, so the manifests do not show which earlier times can be restored.
+/// The time of the last increment of the first release. Those increments have no periods, so the manifests do
+/// not show which earlier times can be restored.
 pub(crate) fn last_time(timeline: &Timeline) -> Option<i64> {
     let parts = timeline.manifests().flat_map(|manifest| &manifest.log);
     parts.filter(|part| part.stored.is_none()).map(|part| part.time).max()
 }
 
-/// Whether an inferred span agrees with the times of the increments that have no periods. [`time_index::ClockHistory::admits`] makes the same check against periods.
+/// Whether an inferred span agrees with the times of the increments that have no periods.
+/// [`time_index::ClockHistory::admits`] makes the same check against periods.
 pub(crate) fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
         let is_earlier = part.revision < span.revision;
@@ -103,11 +112,13 @@ pub(crate) fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     })
 }
 
-/// Estimates the uptime for manifests that record none. Each item is a period in which the remaining increments show that the cluster ran: its first index, its first second and its last second.
+/// Estimates the uptime for manifests that record none. Each item is a period in which the remaining
+/// increments show that the cluster ran: its first index, its first second and its last second.
 pub(crate) struct Observed(Vec<(u64, i64, i64)>);
 
 impl Observed {
-    /// Two increments that are at most this many seconds apart show that the cluster ran in between, even if no member recorded that.
+    /// Two increments that are at most this many seconds apart show that the cluster ran in between, even if
+    /// no member recorded that.
     const STEP: i64 = 60;
 
     pub(crate) fn of(timeline: &Timeline) -> Observed {

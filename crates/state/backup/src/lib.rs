@@ -2,12 +2,15 @@
 //!
 //! # Problem
 //!
-//! A snapshot from an hour ago lacks an hour. The log has that hour, but members drop their logs, and all members may be lost at
-//! once. Tools that follow a cluster with watches miss leases, users and alarms.
+//! A snapshot from an hour ago lacks an hour. The log has that hour, but members drop their logs, and all
+//! members may be lost at once. Tools that follow a cluster with watches miss leases, users and alarms.
 //!
 //! # Idea
 //!
-//! The leader writes a **full backup** from time to time, which is an etcd snapshot. In between it writes **increments**: the committed log entries themselves. A restore applies them to the full backup with the code that members use, up to the requested point in time. A **manifest** lists a full backup and the increments after it.
+//! The leader writes a **full backup** from time to time, which is an etcd snapshot. In between it writes
+//! **increments**: the committed log entries themselves. A restore applies them to the full backup with the
+//! code that members use, up to the requested point in time. A **manifest** lists a full backup and the
+//! increments after it.
 //!
 //! ```text
 //!   full ──increment──increment──increment──▶                    manifest 1 ┐ one timeline
@@ -15,24 +18,29 @@
 //!                                        └─ restore ─▶ full ──increment──▶    the next timeline
 //! ```
 //!
-//! A cluster that is created again, restored or forced often keeps its id, but has other entries at the same indexes. Each such
-//! **timeline** has a random identity, and entries of two timelines are never combined.
+//! A cluster that is created again, restored or forced often keeps its id, but has other entries at the same
+//! indexes. Each such **timeline** has a random identity, and entries of two timelines are never combined.
 //!
 //! # Properties
 //!
-//! 1. **Exact or refused.** A request returns the state that it names, or an error with the cause and the ranges that can be restored.
-//! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects, and the leader
-//!    restores its own backups on a schedule.
+//! 1. **Exact or refused.** A request returns the state that it names, or an error with the cause and the
+//!    ranges that can be restored.
+//! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects,
+//!    and the leader restores its own backups on a schedule.
 //! 3. **Nothing deletes what a retained point in time needs**, whatever runs at the same time.
-//! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear text into encrypted
-//!    backups, nor deletes what they were to keep.
+//! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear
+//!    text into encrypted backups, nor deletes what they were to keep.
 //! 5. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
-//! 6. **An absent location is not an empty one.** Nothing is written to a location that is away (such as an unmounted share), and the backups have no gap while
-//!    a running member has the entries. Every other gap is reported.
+//! 6. **An absent location is not an empty one.** Nothing is written to a location that is away (such as an
+//!    unmounted share), and the backups have no gap while a running member has the entries. Every other gap
+//!    is reported.
 //!
-//! Properties 4 and 6 rest on the cluster's **record** of its backups. The record is replicated state, and has the backups' location, encryption and retention: see [`apply::backups`].
+//! Properties 4 and 6 rest on the cluster's **record** of its backups. The record is replicated state, and
+//! has the backups' location, encryption and retention: see [`apply::backups`].
 //!
-//! No property needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults, `tests/protection.rs` the fourth, the simulator's `planned-stop` the fifth, and `tests/outages.rs` the last.
+//! No property needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three
+//! under concurrent faults, `tests/protection.rs` the fourth, the simulator's `planned-stop` the fifth, and
+//! `tests/outages.rs` the last.
 //!
 //! # Terms
 //!

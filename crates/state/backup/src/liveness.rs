@@ -1,6 +1,8 @@
 //! Determines from a cluster's backup folder whether the cluster is running, and on which machines.
 //!
-//! A reader writes a request note, and a running leader responds within [`HEARTBEAT`] seconds with a *sign of life*: a new manifest, or a note of its own while it has no full backup. Both name the members. A reader that cannot write waits for the manifest that even an idle leader publishes periodically.
+//! A reader writes a request note, and a running leader responds within [`HEARTBEAT`] seconds with a *sign of
+//! life*: a new manifest, or a note of its own while it has no full backup. Both name the members. A reader
+//! that cannot write waits for the manifest that even an idle leader publishes periodically.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use crate::search::HEARTBEAT;
 use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
 
-/// The prefix of a leader's response note. The prefix begins with [`RECHECK`], so pruning removes such a note after a day.
+/// The prefix of a leader's response note. The prefix begins with [`RECHECK`], so pruning removes such a note
+/// after a day.
 const RUNNING: &str = "recheck-running-";
 
 impl Catalog {
@@ -28,7 +31,8 @@ impl Catalog {
         self.names.is_empty() || self.latest().any(|timeline| self.successor(&timeline).is_some())
     }
 
-    /// The seconds from now within which an idle leader would publish its next manifest. Negative if that time has passed.
+    /// The seconds from now within which an idle leader would publish its next manifest. Negative if that
+    /// time has passed.
     pub(crate) fn idle_manifest_in(&self) -> i64 {
         self.latest().map(|timeline| timeline.last().time).max().unwrap_or(0) + IDLE_HEARTBEAT + HEARTBEAT
             - unix_time()
@@ -40,7 +44,8 @@ impl Catalog {
         self.names.iter().map(|name| &name.file).chain(notes).map(String::as_str).collect()
     }
 
-    /// The name suffix of a note that requests the next sign of life. It changes with each sign of life, so a stopped cluster gets only one note.
+    /// The name suffix of a note that requests the next sign of life. It changes with each sign of life, so a
+    /// stopped cluster gets only one note.
     pub(crate) fn request_suffix(&self) -> String {
         digest(String::from_iter(self.signs_of_life()).as_bytes())[..16].to_owned()
     }
@@ -51,7 +56,8 @@ impl Catalog {
     }
 }
 
-/// Writes the response note of a leader that cannot publish a manifest. `requests` is the number of request notes that it has seen.
+/// Writes the response note of a leader that cannot publish a manifest. `requests` is the number of request
+/// notes that it has seen.
 pub(crate) async fn respond(
     archive: &Archive,
     writer: Id,
@@ -62,7 +68,8 @@ pub(crate) async fn respond(
     archive.objects.put(&format!("{PUBLISHED}/{RUNNING}{writer}-{requests}"), members).await
 }
 
-/// Returns the members that the latest timelines and the leaders' response notes name. Only files for which `counts` returns true are considered.
+/// Returns the members that the latest timelines and the leaders' response notes name. Only files for which
+/// `counts` returns true are considered.
 pub(crate) async fn members(
     archive: &Archive,
     catalog: &Catalog,
@@ -77,7 +84,9 @@ pub(crate) async fn members(
     Ok(found)
 }
 
-/// Requests a sign of life, unless the last leader has recorded its stop. Returns the folder's new contents as soon as a sign appears, or `None` if none does. Before a wait, `on_wait` is called with its longest duration in seconds.
+/// Requests a sign of life, unless the last leader has recorded its stop. Returns the folder's new contents
+/// as soon as a sign appears, or `None` if none does. Before a wait, `on_wait` is called with its longest
+/// duration in seconds.
 pub(crate) async fn await_sign(
     archive: &Archive,
     before: &Catalog,
@@ -94,7 +103,8 @@ pub(crate) async fn await_sign(
     .await
 }
 
-/// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
+/// Whether a manifest continues the timeline after `end` within the time that a running leader needs for
+/// that.
 pub(crate) async fn is_written_again(archive: &Archive, end: &ManifestName) -> Result<bool, Error> {
     let continues = |now: &Catalog| {
         now.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end))
@@ -103,7 +113,8 @@ pub(crate) async fn is_written_again(archive: &Archive, end: &ManifestName) -> R
     Ok(request_and_wait(archive, &cause, HEARTBEAT, drop, continues).await?.is_some())
 }
 
-/// Writes a request note, and polls the folder until `has_responded`. A leader responds once to each `cause`. If the note cannot be written, the wait lasts `idle_wait` seconds.
+/// Writes a request note, and polls the folder until `has_responded`. A leader responds once to each `cause`.
+/// If the note cannot be written, the wait lasts `idle_wait` seconds.
 async fn request_and_wait(
     archive: &Archive,
     cause: &str,

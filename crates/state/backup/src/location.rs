@@ -1,8 +1,9 @@
 //! Decides whether `--backup-url` leads to the cluster's backups.
 //!
-//! An unmounted share looks like an empty directory. So the leader writes a *location marker* to its location, an empty object with a random
-//! name, and puts that name into the replicated [`Record`]. A location without the marker is *away*, unless there is evidence that it
-//! was emptied. The first matching row decides:
+//! An unmounted share looks like an empty directory. So the leader writes a *location marker* to its
+//! location, an empty object with a random name, and puts that name into the replicated [`Record`]. A
+//! location without the marker is *away*, unless there is evidence that it was emptied. The first matching
+//! row decides:
 //!
 //! | `--backup-url` | marker | directory | the leader |
 //! |---|---|---|---|
@@ -48,7 +49,8 @@ pub(crate) enum LocationStatus {
     Recorded,
     /// The location is new to the cluster, which may use it after writing a marker of its own there.
     Unmarked,
-    /// The earlier backups at the location are lost. The cluster may write there, once it has a new marker there.
+    /// The earlier backups at the location are lost. The cluster may write there, once it has a new marker
+    /// there.
     Emptied,
     /// The cluster has backups at this URL, but the URL does not lead to them now. The text is the evidence.
     Away(String),
@@ -84,7 +86,8 @@ fn of_source() -> Error {
     )
 }
 
-/// Compares the location of `archive` with the record, and changes nothing. Also returns what the URL leads to.
+/// Compares the location of `archive` with the record, and changes nothing. Also returns what the URL leads
+/// to.
 pub(crate) async fn inspect(archive: &Archive, record: &Record) -> Result<(LocationStatus, Place), Error> {
     let archive = archive.guarded(None);
     let place = archive.root.place().await?;
@@ -103,7 +106,8 @@ async fn compare(
     is_inherited: bool,
     place: &Place,
 ) -> Result<LocationStatus, Error> {
-    // A restored cluster may have another ID, and so another folder, than the cluster that has written the marker.
+    // A restored cluster may have another ID, and so another folder, than the cluster that has written the
+    // marker.
     let is_own_marker = recorded.marker.starts_with(&cluster_folder(archive.cluster));
     if archive.root.exists(&recorded.marker).await? {
         // Backups that were copied to another file system get a new marker, which the old copy lacks.
@@ -124,7 +128,8 @@ async fn compare(
     } else if is_mounted_over && has_backups(archive).await? {
         LocationStatus::Unmarked
     } else if is_inherited && now.mount_point.len() >= before.mount_point.len() {
-        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on a file system above the recorded one.
+        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on a file system
+        // above the recorded one.
         LocationStatus::Unmarked
     } else if now.mount_point == before.mount_point {
         LocationStatus::Away(format!("they were on another file system than the one at {}", now.mount_point))
@@ -153,7 +158,8 @@ async fn has_backups(archive: &Archive) -> Result<bool, Error> {
     Ok(!archive.objects.list(MANIFESTS).await?.is_empty())
 }
 
-/// Fails if a share was mounted or unmounted since `place` was found, so that the steps in between may have seen different directories.
+/// Fails if a share was mounted or unmounted since `place` was found, so that the steps in between may have
+/// seen different directories.
 async fn require_same(archive: &Archive, place: &Place) -> Result<(), Error> {
     if archive.root.place().await? == *place {
         return Ok(());
@@ -161,8 +167,8 @@ async fn require_same(archive: &Archive, place: &Place) -> Result<(), Error> {
     Err(Error::local("the directory of --backup-url was mounted or unmounted while it was checked"))
 }
 
-/// Writes a new location marker at `place`, and creates the directory if that is missing. Earlier markers stay, since restored and copied
-/// clusters may have them in their records.
+/// Writes a new location marker at `place`, and creates the directory if that is missing. Earlier markers
+/// stay, since restored and copied clusters may have them in their records.
 pub(crate) async fn mark(archive: &Archive, place: &Place, unique: u64) -> Result<Location, Error> {
     let root = archive.guarded(None).root;
     let marker = format!("{}/location/{unique:016x}", cluster_folder(archive.cluster));

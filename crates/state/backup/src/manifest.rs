@@ -1,4 +1,5 @@
-//! Manifests list a full backup and the increments that follow it. Objects never change, so each update is a new manifest.
+//! Manifests list a full backup and the increments that follow it. Objects never change, so each update is a
+//! new manifest.
 //!
 //! ```text
 //! CLUSTER/full/INDEX-TERM-TIME-UNIQUE.db
@@ -8,11 +9,12 @@
 //! CLUSTER/location/UNIQUE
 //! ```
 //!
-//! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
-//! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
-//! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
-//! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
-//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` and `location` have objects of their own.
+//! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss
+//! of the newest manifest would look like an older state. If a manifest is deleted before its marker has
+//! arrived, a tombstone with the suffix `.deleted` cancels the marker. A note `published/OBJECT.damaged`
+//! records that a full backup or an increment was found damaged, and `published/REVISION-MANIFEST.begun` that
+//! a new timeline has begun after that manifest. A note `published/recheck-CAUSE` makes a running leader read
+//! the folder and respond: see `liveness`. `tail` and `location` have objects of their own.
 //!
 //! Only compression needs format 2. `legacy` reads the names and manifests of older folders.
 
@@ -93,7 +95,9 @@ pub struct Full {
     /// How the object is stored. Absent in the first release's manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
-    /// Whether the backup was written between two regular ones: because the increments had outgrown the previous backup, or because a member with diverged data may have written it. Such a backup expires together with the last regular one before it, and does not move the schedule.
+    /// Whether the backup was written between two regular ones: because the increments had outgrown the
+    /// previous backup, or because a member with diverged data may have written it. Such a backup expires
+    /// together with the last regular one before it, and does not move the schedule.
     #[serde(default, rename = "extra", skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
 }
@@ -150,7 +154,8 @@ pub struct Manifest {
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
-    /// A number that grows with each new timeline. It orders timelines in listings, and relative to the first release's manifests: see `legacy`.
+    /// A number that grows with each new timeline. It orders timelines in listings, and relative to the first
+    /// release's manifests: see `legacy`.
     #[serde(default)]
     pub history: u32,
     /// The ID of the member that wrote the manifest.
@@ -170,7 +175,8 @@ pub struct Manifest {
     /// Where the manifest's timeline has branched from another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Parent>,
-    /// The earlier timelines whose data this timeline lacks, although no operator chose to drop it. Absent up to release 0.7.
+    /// The earlier timelines whose data this timeline lacks, although no operator chose to drop it. Absent up
+    /// to release 0.7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unrestored: BTreeSet<Id>,
     /// The manifests that precede this one: those of each of these writers, up to that sequence number.
@@ -188,10 +194,12 @@ pub struct Manifest {
     /// True if the writer has stopped after this manifest.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closed: bool,
-    /// Set if the writer has replaced another writer that may still be running, in a source cluster. If that writer runs, it publishes again shortly after this time.
+    /// Set if the writer has replaced another writer that may still be running, in a source cluster. If that
+    /// writer runs, it publishes again shortly after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
-    /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent in older manifests.
+    /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent in older
+    /// manifests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uptime: Option<i64>,
     /// The cluster's members when the manifest was written. Absent in older manifests.
@@ -232,7 +240,8 @@ impl Manifest {
         }
     }
 
-    /// Whether the increments occupy at least `least` bytes in the bucket, and at least as many as the full backup.
+    /// Whether the increments occupy at least `least` bytes in the bucket, and at least as many as the full
+    /// backup.
     pub(crate) fn has_outgrown_full(&self, least: u64) -> bool {
         let uploaded = |stored: &Option<Stored>, size| stored.as_ref().map_or(size, |stored| stored.size);
         let increments: u64 = self.log.iter().map(|part| uploaded(&part.stored, part.size)).sum();

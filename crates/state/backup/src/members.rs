@@ -1,6 +1,8 @@
 //! Finds the members whose `--backup-url` does not lead to the leader's folder.
 //!
-//! Each running member *registers* by keeping an empty object in its folder, and the leader reports the members whose object it cannot see. A member's location changes only with a restart. So both sides check soon after the term or the connected peers have changed, and less often the longer those stay the same.
+//! Each running member *registers* by keeping an empty object in its folder, and the leader reports the
+//! members whose object it cannot see. A member's location changes only with a restart. So both sides check
+//! soon after the term or the connected peers have changed, and less often the longer those stay the same.
 
 use std::time::Duration;
 
@@ -10,7 +12,8 @@ use crate::manifest::MEMBERS;
 use crate::source::Source;
 use crate::writer::TICK;
 
-/// The first and the longest pause between a member's checks. The leader's pauses are twice as long, so a member checks between any two checks of the leader.
+/// The first and the longest pause between a member's checks. The leader's pauses are twice as long, so a
+/// member checks between any two checks of the leader.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1_800));
 
 /// Pauses that double while the cluster stays the same.
@@ -22,7 +25,8 @@ struct Pauses {
 }
 
 impl Pauses {
-    /// Waits for `factor` times the next pause. Returns false if a change of the term or the peers has interrupted the wait.
+    /// Waits for `factor` times the next pause. Returns false if a change of the term or the peers has
+    /// interrupted the wait.
     async fn wait(&mut self, source: &impl Source, factor: u32) -> bool {
         self.last = (2 * self.last).clamp(PAUSES.0, PAUSES.1);
         let end = source.elapsed() + factor * self.last;
@@ -61,7 +65,8 @@ pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     }
 }
 
-/// Deletes the object of a member that stops, since it may return with another folder. A failing bucket must not delay the stop.
+/// Deletes the object of a member that stops, since it may return with another folder. A failing bucket must
+/// not delay the stop.
 pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
     let name = name(source.id());
     tokio::select! {
@@ -71,13 +76,15 @@ pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
     }
 }
 
-/// On the leader, reports the members that are unregistered both before and after a pause, since a member may be about to register. A new leader reports them at once if no other member is registered. Never returns.
+/// On the leader, reports the members that are unregistered both before and after a pause, since a member may
+/// be about to register. A new leader reports them at once if no other member is registered. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
     let mut pauses = Pauses::default();
     let mut suspects = Vec::new();
     let mut checked_term = None;
     loop {
-        // While the leader cannot write to the folder, missing registrations prove nothing about the other members.
+        // While the leader cannot write to the folder, missing registrations prove nothing about the other
+        // members.
         let status = control.status();
         let term = source.leading_term();
         let is_writing = status.timeline.is_some() && status.failures == 0;
@@ -109,7 +116,8 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
     }
 }
 
-/// Returns the connected members that are not registered, and whether this member is the only registered one. Returns `None` if no peer is connected or the listing fails.
+/// Returns the connected members that are not registered, and whether this member is the only registered one.
+/// Returns `None` if no peer is connected or the listing fails.
 async fn collect(source: &impl Source, archive: &Archive) -> Option<(Vec<u64>, bool)> {
     let peers = Some(source.peers()).filter(|peers| !peers.is_empty())?;
     let listed = archive.objects.list(MEMBERS).await.ok()?;

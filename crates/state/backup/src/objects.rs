@@ -1,8 +1,9 @@
 //! A folder of objects, in a file system or in a bucket (S3, Google Cloud Storage, Azure Blob Storage).
 //!
-//! A write succeeds only if the object then holds exactly the given bytes. A status that is open to interpretation, such as
-//! 409, never counts as success. Optional features of a bucket (conditional writes, bulk deletes) are used until the bucket
-//! rejects them. Uploads get a checksum header once the bucket requires one.
+//! A write succeeds only if the object then holds exactly the given bytes. A status that is open to
+//! interpretation, such as 409, never counts as success. Optional features of a bucket (conditional writes,
+//! bulk deletes) are used until the bucket rejects them. Uploads get a checksum header once the bucket
+//! requires one.
 //!
 //! "The library" in this module and its submodules is the crate `object_store`.
 
@@ -52,7 +53,8 @@ const SMALLEST_PART: u64 = 5 << 20;
 /// The largest object that is uploaded in one request.
 const LARGEST_WHOLE: u64 = 8 << 20;
 
-/// How many parts of a multipart upload are in memory. One is sent while the other is produced or awaits its response.
+/// How many parts of a multipart upload are in memory. One is sent while the other is produced or awaits its
+/// response.
 const PARTS_IN_FLIGHT: usize = 2;
 
 /// The folder with the ids of uploads under way.
@@ -64,7 +66,8 @@ const INVALID_SCHEME: &str = "a backup URL must begin with file://, s3://, gs://
 /// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
 const CONFLICTS: usize = 3;
 
-/// How often a part of an upload is sent. The library does not retry a request that has failed after a long time.
+/// How often a part of an upload is sent. The library does not retry a request that has failed after a long
+/// time.
 const PART_ATTEMPTS: usize = 3;
 
 /// A folder of objects.
@@ -128,8 +131,9 @@ impl std::fmt::Debug for Objects {
 pub type Pieces = mpsc::Receiver<Result<Bytes, Error>>;
 
 impl Objects {
-    /// The folder at a URL: `file:///srv/backups`, `s3://bucket/path?endpoint=…&region=…`, `gs://bucket/path` or
-    /// `az://container/path?account_name=…`. Credentials and proxies come from the environment. No connection is made yet.
+    /// The folder at a URL: `file:///srv/backups`, `s3://bucket/path?endpoint=…&region=…`, `gs://bucket/path`
+    /// or `az://container/path?account_name=…`. Credentials and proxies come from the environment. No
+    /// connection is made yet.
     ///
     /// # Errors
     /// The URL is invalid, or so is a file that the URL or the environment names.
@@ -141,7 +145,8 @@ impl Objects {
         let url = url.trim_end_matches(['\r', '\n']);
         let about = |why: &str| format!("{}: {why}", api::secrets::place(url));
         let mut warnings = Vec::new();
-        // The comment stays part of the URL, because earlier backups may have been written to the path that includes it.
+        // The comment stays part of the URL, because earlier backups may have been written to the path that
+        // includes it.
         if url.contains(" #") || url.contains("\t#") {
             warnings.push(
                 "the backup URL contains a # comment, which is treated as part of the URL; in an \
@@ -204,7 +209,8 @@ impl Objects {
         Ok(Objects { parts: Some(parts), single_deletes, checksummed, prefix, url, ..Objects::of(store) })
     }
 
-    /// Warnings about settings that are ignored or probably misread, for the caller to print or log. They contain no secret.
+    /// Warnings about settings that are ignored or probably misread, for the caller to print or log. They
+    /// contain no secret.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -334,7 +340,8 @@ impl Objects {
         written.map_err(Error::store("write", name))
     }
 
-    /// The client for uploads, if they need a checksum. A leader finds that out when it writes a small object, which precedes any large one.
+    /// The client for uploads, if they need a checksum. A leader finds that out when it writes a small
+    /// object, which precedes any large one.
     fn checksummed(&self) -> Option<&AmazonS3> {
         self.checksummed.as_deref().filter(|_| self.rejected.uploads_without_checksum.load(Ordering::Relaxed))
     }
@@ -359,7 +366,8 @@ impl Objects {
                 }
                 Err(error) => return Err(error),
             };
-            // The library returns the same error for status 409 as for 412, although S3 has written nothing after a 409. So the object is read back.
+            // The library returns the same error for status 409 as for 412, although S3 has written nothing
+            // after a 409. So the object is read back.
             match async { self.store.get(path).await?.bytes().await }.await {
                 Ok(found) if found == bytes => return Ok(()),
                 Ok(_) => return overwrite().await,
@@ -376,8 +384,8 @@ impl Objects {
         }
     }
 
-    /// Writes an object while it is being produced, in parts if it is large. It has `size` bytes, or fewer if the last piece
-    /// is empty.
+    /// Writes an object while it is being produced, in parts if it is large. It has `size` bytes, or fewer if
+    /// the last piece is empty.
     pub(crate) async fn put_pieces(&self, name: &str, size: u64, mut pieces: Pieces) -> Result<(), Error> {
         self.require_writable().await?;
         if let Some(dir) = &self.dir {
@@ -400,7 +408,8 @@ impl Objects {
         }
     }
 
-    /// Uploads `content` in parts of `part` bytes. The upload's ID is stored first, so that a later leader can abort the upload if this leader dies.
+    /// Uploads `content` in parts of `part` bytes. The upload's ID is stored first, so that a later leader
+    /// can abort the upload if this leader dies.
     async fn put_parts(
         &self,
         store: &dyn MultipartStore,
@@ -440,7 +449,8 @@ impl Objects {
         written
     }
 
-    /// Aborts the uploads whose writer has exited. In a directory, a file lock shows that. A bucket has no locks, so uploads are aborted there if they began before the time `before`, by the bucket's clock.
+    /// Aborts the uploads whose writer has exited. In a directory, a file lock shows that. A bucket has no
+    /// locks, so uploads are aborted there if they began before the time `before`, by the bucket's clock.
     pub(crate) async fn end_stale_uploads(&self, before: i64) -> Result<(), Error> {
         self.require_writable().await?;
         if let Some(dir) = self.dir.clone() {
@@ -475,8 +485,8 @@ impl Objects {
         Ok(whole.freeze())
     }
 
-    /// Reads an object piece by piece. A broken download is resumed for as long as each request makes progress, and
-    /// the object stays the same.
+    /// Reads an object piece by piece. A broken download is resumed for as long as each request makes
+    /// progress, and the object stays the same.
     pub(crate) async fn read(
         &self,
         name: &str,
@@ -603,7 +613,8 @@ impl Objects {
         self.delete_all(&[name.to_owned()]).await.1.map_or(Ok(()), Err)
     }
 
-    /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the first error.
+    /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the
+    /// first error.
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
         if let Err(refusal) = self.require_writable().await {
             return (Vec::new(), Some(refusal));
@@ -743,7 +754,8 @@ fn on_disk_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     })
 }
 
-/// Aborts a multipart upload. Returns false if the store may still have the upload, so that its ID must be kept for a retry.
+/// Aborts a multipart upload. Returns false if the store may still have the upload, so that its ID must be
+/// kept for a retry.
 async fn abort_upload(store: &dyn MultipartStore, path: &Path, id: &str) -> bool {
     matches!(store.abort_multipart(path, &id.to_owned()).await, Ok(()) | Err(StoreError::NotFound { .. }))
 }

@@ -41,7 +41,8 @@ pub struct Written<'a> {
 }
 
 impl<'a> Written<'a> {
-    /// Returns the revision that `entry` has created, or `None` if it has changed no key. `moments` are the time samples of the increment `part`.
+    /// Returns the revision that `entry` has created, or `None` if it has changed no key. `moments` are the
+    /// time samples of the increment `part`.
     pub(crate) fn of(
         entry: &'a Entry,
         applied: &'a Applied,
@@ -54,7 +55,8 @@ impl<'a> Written<'a> {
         Some(Written { revision: *revision, events, time, entry, is_requested: applied.id != 0 })
     }
 
-    /// The revision's metadata that the store does not keep: its time, its user, and the lease whose revocation or expiry has caused it.
+    /// The revision's metadata that the store does not keep: its time, its user, and the lease whose
+    /// revocation or expiry has caused it.
     pub fn circumstances(&self) -> LogEntry {
         let request = request(self.entry);
         let user = request.header.map(|header| header.username).filter(|user| !user.is_empty());

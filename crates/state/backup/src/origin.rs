@@ -5,7 +5,9 @@ use apply::Shared;
 use crate::manifest::digest;
 use crate::planted::{Fault, is_planted};
 
-/// Identifies a state by its revisions, keys, leases, users and alarms. The digest does not depend on the file or the route that the state came from. Members that different releases have restored compare their digests, so the computation must never change.
+/// Identifies a state by its revisions, keys, leases, users and alarms. The digest does not depend on the
+/// file or the route that the state came from. Members that different releases have restored compare their
+/// digests, so the computation must never change.
 ///
 /// # Errors
 /// The store cannot be read.
@@ -24,9 +26,12 @@ pub fn state_digest(state: &Shared) -> Result<String, mvcc::ReadError> {
     Ok(digest(&bytes)[..16].to_owned())
 }
 
-/// The default amount by which a restore of `revision` raises the revision. `highest` is the highest revision in any backup.
+/// The default amount by which a restore of `revision` raises the revision. `highest` is the highest revision
+/// in any backup.
 ///
-/// The amount is a multiple of a billion, and the result exceeds `highest` by at least half a billion, which allows for writes that reached no backup. The rounding makes restores on several machines agree even if `highest` grows a little in between.
+/// The amount is a multiple of a billion, and the result exceeds `highest` by at least half a billion, which
+/// allows for writes that reached no backup. The rounding makes restores on several machines agree even if
+/// `highest` grows a little in between.
 pub fn default_bump(revision: i64, highest: i64) -> u64 {
     const STEP: u64 = 1_000_000_000;
     let behind = u64::try_from(highest.saturating_sub(revision)).unwrap_or(0);

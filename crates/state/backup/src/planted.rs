@@ -1,4 +1,5 @@
-//! Deliberate bugs that a test can enable, to show that the seeded tests in `tests/` find them. Outside this crate's tests, none can be enabled.
+//! Deliberate bugs that a test can enable, to show that the seeded tests in `tests/` find them. Outside this
+//! crate's tests, none can be enabled.
 
 /// A way to break one of the crate's properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +14,8 @@ pub(crate) enum Fault {
     KeepsChainAfterKeyChange,
     /// Of two timelines that are written at the same time, a restore selects the one that began last.
     LastLifeWins,
-    /// A restore selects the manifest with the highest sequence number, even if its writer has lost its leadership.
+    /// A restore selects the manifest with the highest sequence number, even if its writer has lost its
+    /// leadership.
     HighestCounterWins,
     /// A damaged manifest is skipped.
     SkipsDamagedManifest,
@@ -31,7 +33,8 @@ pub(crate) enum Fault {
     TrustsEmptyFolder,
     /// An unattended restore treats a running cluster as lost if that writes no backups.
     TrustsSilentWriter,
-    /// An unattended restore recreates a cluster that it has seen on other machines as soon as that cluster stops.
+    /// An unattended restore recreates a cluster that it has seen on other machines as soon as that cluster
+    /// stops.
     ForgetsRunningCluster,
     /// A stopping member saves its last writes only if it has a manifest of its own.
     OnlyLeaderSaves,
@@ -43,7 +46,8 @@ pub(crate) enum Fault {
     ForgetsEncryption,
     /// A leader without a retention prunes by the default.
     ForgetsRetention,
-    /// A restore selects the latest timeline, although that timeline began without the data of an earlier one.
+    /// A restore selects the latest timeline, although that timeline began without the data of an earlier
+    /// one.
     RestoresEmptyStart,
     /// A location without the cluster's marker counts as emptied.
     MissingMeansEmptied,
@@ -55,11 +59,13 @@ pub(crate) enum Fault {
     ForgetsGaps,
     /// A leader reads no entries from the WAL of other members.
     ReadsOnlyOwnLog,
-    /// A late manifest is attributed to another cluster if the log no longer has the entries to compare it with.
+    /// A late manifest is attributed to another cluster if the log no longer has the entries to compare it
+    /// with.
     UnknownMeansRival,
     /// A copy writes to the location of its source.
     CopyWritesToSource,
-    /// A member derives the protection only from the backups at its own URL, and ignores the cluster's record.
+    /// A member derives the protection only from the backups at its own URL, and ignores the cluster's
+    /// record.
     IgnoresRecordedPolicy,
 }
 

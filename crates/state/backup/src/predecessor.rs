@@ -1,4 +1,5 @@
-//! Warns a cluster that has started empty if its `--backup-url` has older backups, whose data the operator may have meant to restore.
+//! Warns a cluster that has started empty if its `--backup-url` has older backups, whose data the operator
+//! may have meant to restore.
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
@@ -21,7 +22,10 @@ pub struct Unrestored {
 
 /// Returns older backups whose data the timeline `own` of `cluster` lacks.
 ///
-/// These are the first timeline that the manifests of `own` record as unrestored. If they record none, and no operator chose the empty start ([`is_unchosen`](crate::Beginning::is_unchosen)), they are the last timeline that ended before `own` began, provided that it ended at a higher revision. A timeline that continues another one after a gap never begins at a lower revision.
+/// These are the first timeline that the manifests of `own` record as unrestored. If they record none, and no
+/// operator chose the empty start ([`is_unchosen`](crate::Beginning::is_unchosen)), they are the last
+/// timeline that ended before `own` began, provided that it ended at a higher revision. A timeline that
+/// continues another one after a gap never begins at a lower revision.
 ///
 /// # Errors
 /// The bucket failed.
@@ -42,7 +46,8 @@ pub async fn unrestored(
         return Ok(None);
     }
     let (begin, _) = own_timeline.extent();
-    // `begin` is the true beginning of `own` only while its first backup exists. Afterwards, an unrelated cluster that has stopped in the meantime would look like a predecessor.
+    // `begin` is the true beginning of `own` only while its first backup exists. Afterwards, an unrelated
+    // cluster that has stopped in the meantime would look like a predecessor.
     let knows_beginning = own_timeline.manifests().next().is_some_and(|first| {
         first.uptime.is_some_and(|uptime| uptime <= first.end().time - begin.time + HEARTBEAT)
     });
@@ -71,7 +76,8 @@ pub async fn unrestored(
     }))
 }
 
-/// Builds the message about the timeline `id`. `unrelated_cluster` is the ID of its cluster, if that cluster may only share the URL.
+/// Builds the message about the timeline `id`. `unrelated_cluster` is the ID of its cluster, if that cluster
+/// may only share the URL.
 fn describe(id: Id, end: Moment, is_own: bool, unrelated_cluster: Option<u64>) -> Unrestored {
     let dismiss = match unrelated_cluster {
         None => format!("run `cairn backup retire {id}`"),

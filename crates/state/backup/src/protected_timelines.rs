@@ -1,6 +1,9 @@
 //! Keeps an empty start or a restore from dropping a timeline's data unless an operator requests it.
 //!
-//! A timeline with keys is *protected* until an operator retires it, or chooses another state with keys. Members that would create its cluster again without data wait instead. They may not see the backups, as on a share that is not mounted. In that case their new timeline later records which timelines it has left out, and a restore needs `--timeline`.
+//! A timeline with keys is *protected* until an operator retires it, or chooses another state with keys.
+//! Members that would create its cluster again without data wait instead. They may not see the backups, as on
+//! a share that is not mounted. In that case their new timeline later records which timelines it has left
+//! out, and a restore needs `--timeline`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +25,8 @@ impl Timeline {
         self.last().revision > 1
     }
 
-    /// Whether one of `members` is also a member of this timeline's cluster, by name and peer URL. A URL with `localhost` is ignored, since it identifies no machine.
+    /// Whether one of `members` is also a member of this timeline's cluster, by name and peer URL. A URL with
+    /// `localhost` is ignored, since it identifies no machine.
     pub(crate) fn has_one_of(&self, members: &[Member]) -> bool {
         let is_same = |one: &Member, other: &Member| {
             one.name == other.name
@@ -63,7 +67,8 @@ impl Catalog {
     }
 }
 
-/// Fails if a plain request for the newest state selects `chosen`, and that timeline has left out the data of an earlier one.
+/// Fails if a plain request for the newest state selects `chosen`, and that timeline has left out the data of
+/// an earlier one.
 pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wanted) -> Result<(), Error> {
     let left_out = chosen.left_out(timelines);
     let facts = RecoveryFacts {
@@ -87,9 +92,11 @@ pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wa
     )))
 }
 
-/// Returns a message about the protected backups that `initial_members` would leave out by creating `cluster` empty, with the operator's options. Returns `None` if there are no such backups.
+/// Returns a message about the protected backups that `initial_members` would leave out by creating `cluster`
+/// empty, with the operator's options. Returns `None` if there are no such backups.
 ///
-/// Backups count if they have this cluster ID, or name one of these members, since a cluster that was restored or has grown has another ID.
+/// Backups count if they have this cluster ID, or name one of these members, since a cluster that was
+/// restored or has grown has another ID.
 ///
 /// # Errors
 /// No such backups were found, but a part of the store could not be read.

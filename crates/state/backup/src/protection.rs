@@ -1,14 +1,18 @@
-//! Keeps a member that lacks a flag from lowering the *protection* of the backups, which is their encryption and their retention.
+//! Keeps a member that lacks a flag from lowering the *protection* of the backups, which is their encryption
+//! and their retention.
 //!
-//! Any member can become the leader, including a rebuilt machine that lacks a flag, a promoted standby, or a member of a restored cluster. A flag that is set applies. For a missing flag, the member consults the cluster's [`Record`], the other members' flags and the newest backups:
+//! Any member can become the leader, including a rebuilt machine that lacks a flag, a promoted standby, or a
+//! member of a restored cluster. A flag that is set applies. For a missing flag, the member consults the
+//! cluster's [`Record`], the other members' flags and the newest backups:
 //!
 //! | missing | the member |
 //! |---|---|
 //! | `--backup-retention` | keeps all that the record, the flag of any member, or the newest backups keep |
 //! | `--backup-key-file` | writes no data if the record or the newest backups are encrypted, or another member has a key |
 //!
-//! `--backup-key-file=none` ends the encryption only once all members have started with it, so one machine with outdated flags writes no clear text.
-//! A key cannot be inherited, so a leader that lacks it transfers the leadership (`controllers/leadership/placement.rs`).
+//! `--backup-key-file=none` ends the encryption only once all members have started with it, so one machine
+//! with outdated flags writes no clear text. A key cannot be inherited, so a leader that lacks it transfers
+//! the leadership (`controllers/leadership/placement.rs`).
 
 use apply::backups::{Flags, KeyFlag, Policy, Record};
 use serde::{Deserialize, Serialize};
@@ -23,7 +27,8 @@ use crate::retention::Retention;
 use crate::source::{DataOrigin, Source};
 use crate::timeline::Timeline;
 
-/// The encryption and the retention that a member's flags or a timeline's manifests specify. A member that lacks those flags must keep to them.
+/// The encryption and the retention that a member's flags or a timeline's manifests specify. A member that
+/// lacks those flags must keep to them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protection {
     /// True if the backups are encrypted, or the member has a key to encrypt them.
@@ -66,7 +71,9 @@ impl Protection {
         timelines.map(of).reduce(Protection::union)
     }
 
-    /// The protection of the cluster from which this one was restored, if the same URL has its backups under another cluster ID. A snapshot file does not name its source cluster. So a cluster that was restored from a file needs a key if any cluster at the URL is encrypted.
+    /// The protection of the cluster from which this one was restored, if the same URL has its backups under
+    /// another cluster ID. A snapshot file does not name its source cluster. So a cluster that was restored
+    /// from a file needs a key if any cluster at the URL is encrypted.
     pub(crate) async fn of_source_cluster(
         archive: &Archive,
         beginning: DataOrigin,
@@ -107,7 +114,8 @@ impl Timeline {
     }
 }
 
-/// Returns the cluster's record, and the backup flags of each current member, which are `None` until that member has reported them.
+/// Returns the cluster's record, and the backup flags of each current member, which are `None` until that
+/// member has reported them.
 fn recorded(source: &impl Source) -> (Record, Vec<Option<Flags>>) {
     let mut record = source.cluster().get().backups.clone();
     if is_planted(Fault::IgnoresRecordedPolicy) {
@@ -117,7 +125,8 @@ fn recorded(source: &impl Source) -> (Record, Vec<Option<Flags>>) {
     (record, members)
 }
 
-/// Fails if the backups must be encrypted and this member has no key. `is_encrypted` describes the backups that the member would continue or replace.
+/// Fails if the backups must be encrypted and this member has no key. `is_encrypted` describes the backups
+/// that the member would continue or replace.
 pub(crate) fn require_key(source: &impl Source, keys: &Keys, is_encrypted: bool) -> Result<(), Error> {
     if keys.encrypts() || is_planted(Fault::ForgetsEncryption) {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Selects the HTTP proxy for a request to a bucket. `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` are interpreted as in Go, so that an environment that was set up for etcd works unchanged.
+//! Selects the HTTP proxy for a request to a bucket. `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` are
+//! interpreted as in Go, so that an environment that was set up for etcd works unchanged.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,8 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Parses `[http://][user[:password]@]host[:port]`. An error names the setting, and never repeats its value.
+    /// Parses `[http://][user[:password]@]host[:port]`. An error names the setting, and never repeats its
+    /// value.
     pub(crate) fn parse(setting: &str, url: &str) -> Result<Proxy, String> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !scheme.eq_ignore_ascii_case("http") {
@@ -71,8 +73,8 @@ impl Proxies {
     }
 }
 
-/// Whether an entry of `NO_PROXY` applies: `*`, a network, or an address or a domain with an optional port. A domain includes
-/// its subdomains; with `.` or `*.` in front it matches only the subdomains.
+/// Whether an entry of `NO_PROXY` applies: `*`, a network, or an address or a domain with an optional port. A
+/// domain includes its subdomains; with `.` or `*.` in front it matches only the subdomains.
 fn covers(entry: &str, host: &str, port: u16) -> bool {
     let address = host.parse::<IpAddr>().ok();
     if let Some((network, bits)) = entry.split_once('/') {

@@ -1,13 +1,16 @@
-//! Deletes backups. These rules keep it from deleting what a retained state needs, whatever runs at the same time:
+//! Deletes backups. These rules keep it from deleting what a retained state needs, whatever runs at the same
+//! time:
 //!
 //! - The newest backup of a timeline is never pruned, so the manifest that a writer appends to is safe.
-//! - A backup is deleted only after the next retained full backup was verified. If that one is damaged, its states can be restored only from the older backup.
+//! - A backup is deleted only after the next retained full backup was verified. If that one is damaged, its
+//!   states can be restored only from the older backup.
 //! - A backup's age is the cluster's uptime since the backup, so a clock that jumps ahead expires nothing.
 //! - A timeline that another cluster may still write is left alone.
-//! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
+//! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are
+//!   deleted.
 //! - A tail is deleted once it continues no timeline, and no manifest is broken.
-//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day, and since the
-//!   bucket's clock may be wrong too, only if all writers have a later full backup.
+//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a
+//!   day, and since the bucket's clock may be wrong too, only if all writers have a later full backup.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +31,8 @@ use crate::tail::{Tail, TailNoteName};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
-/// The seconds for which objects without a manifest, unfinished uploads, tombstones and replaced timelines are not deleted.
+/// The seconds for which objects without a manifest, unfinished uploads, tombstones and replaced timelines
+/// are not deleted.
 pub(crate) const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
@@ -72,12 +76,14 @@ pub struct Surplus {
     groups: BTreeSet<(Id, u64)>,
     /// The damaged or missing full backups that were met, with the cause.
     pub damage: Vec<String>,
-    /// The ranges that can be restored now, but not after the deletion. Each is given by the states just outside it, with `None` for the beginning or the end of the timeline.
+    /// The ranges that can be restored now, but not after the deletion. Each is given by the states just
+    /// outside it, with `None` for the beginning or the end of the timeline.
     pub lost: Vec<(Option<Moment>, Option<Moment>)>,
 }
 
 impl Surplus {
-    /// Applies a retention to a timeline, by default the latest one, and to the timelines that were replaced more than a day ago.
+    /// Applies a retention to a timeline, by default the latest one, and to the timelines that were replaced
+    /// more than a day ago.
     ///
     /// # Errors
     /// The bucket failed, or it is not clear which timeline is meant.
@@ -85,7 +91,8 @@ impl Surplus {
         Surplus::read(archive, timeline, retention, Cache::new(), 0).await
     }
 
-    /// Applies a retention like [`Surplus::of`], for a leader, which has most manifests in `cache`. No increment is listed, so `lost` may include ranges that are already lost.
+    /// Applies a retention like [`Surplus::of`], for a leader, which has most manifests in `cache`. No
+    /// increment is listed, so `lost` may include ranges that are already lost.
     pub(crate) async fn of_leader(
         archive: &Archive,
         writer: Id,
@@ -101,7 +108,8 @@ impl Surplus {
         Ok(Surplus { sweeps, ..surplus })
     }
 
-    /// Reads the folder, with the increments from index `from` on, and determines what `retention` does not keep.
+    /// Reads the folder, with the increments from index `from` on, and determines what `retention` does not
+    /// keep.
     async fn read(
         archive: &Archive,
         timeline: Option<Id>,
@@ -179,7 +187,8 @@ impl Surplus {
         Ok(Surplus { catalog, cache, sweeps: true, fulls, groups, damage: checks.damage, lost })
     }
 
-    /// Selects one full backup by its name, with or without the folder. Verifies that backup and the next one, since damage in either changes which states the deletion loses.
+    /// Selects one full backup by its name, with or without the folder. Verifies that backup and the next
+    /// one, since damage in either changes which states the deletion loses.
     ///
     /// # Errors
     /// There is no such backup, or the bucket failed.
@@ -289,7 +298,8 @@ impl Surplus {
     }
 }
 
-/// Deletes the tails that continue no timeline. A tail is written after the manifest that it continues, so such a tail cannot become useful later.
+/// Deletes the tails that continue no timeline. A tail is written after the manifest that it continues, so
+/// such a tail cannot become useful later.
 async fn delete_tails(archive: &Archive, catalog: &Catalog, removed: &mut Removed) -> Result<(), Error> {
     for file in
         catalog.markers.keys().filter(|file| TailNoteName::parse(file).is_some() && catalog.broken.is_empty())
@@ -371,7 +381,9 @@ fn lost_without(
     ends.zip(begins).filter(has_states).collect()
 }
 
-/// The backups of a timeline whose full backup is usable, each with its age. Only these count for a retention. The states of an unusable backup are restored from the backup before it, which therefore gets the younger age.
+/// The backups of a timeline whose full backup is usable, each with its age. Only these count for a
+/// retention. The states of an unusable backup are restored from the backup before it, which therefore gets
+/// the younger age.
 fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
     let uptime = Uptime::of(timeline);
     let mut found = Vec::new();
@@ -393,8 +405,8 @@ pub(crate) fn uptime_after(earlier: &Timeline, timelines: &[Timeline], own: &Tim
     between.chain([own]).map(|one| Uptime::of(one).total()).sum()
 }
 
-/// The full backups of a timeline that the cluster's retention no longer keeps, whatever has happened to their objects. None has
-/// expired if no retention is recorded.
+/// The full backups of a timeline that the cluster's retention no longer keeps, whatever has happened to
+/// their objects. None has expired if no retention is recorded.
 pub(crate) fn expired(timeline: &Timeline, timelines: &[Timeline]) -> BTreeSet<String> {
     let own = timelines.iter().rfind(|own| own.is_latest && !timeline.is_latest);
     let later = own.map(|own| (own, uptime_after(timeline, timelines, own)));
@@ -402,7 +414,8 @@ pub(crate) fn expired(timeline: &Timeline, timelines: &[Timeline]) -> BTreeSet<S
     retention.map(|retention| surplus_of(timeline, later, retention, &Defects::new())).unwrap_or_default()
 }
 
-/// The full backups of a timeline that are not kept, given the timeline that has replaced it and the uptime since.
+/// The full backups of a timeline that are not kept, given the timeline that has replaced it and the uptime
+/// since.
 fn surplus_of(
     timeline: &Timeline,
     later: Option<(&Timeline, i64)>,
@@ -443,8 +456,8 @@ fn objects_of<'a>(entries: impl Iterator<Item = &'a CatalogEntry>) -> impl Itera
 
 /// Deletes manifests, each after its marker.
 ///
-/// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a manifest is deleted
-/// only after a tombstone was written.
+/// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a
+/// manifest is deleted only after a tombstone was written.
 pub(crate) async fn delete_manifests(
     archive: &Archive,
     catalog: &Catalog,
@@ -458,7 +471,8 @@ pub(crate) async fn delete_manifests(
             && [&name.file, &tombstone].iter().all(|file| !catalog.markers.contains_key(*file))
             && let Err(error) = archive.objects.put(&format!("{PUBLISHED}/{tombstone}"), Vec::new()).await
         {
-            // The other manifests are still deleted, since the write may have failed because the bucket is full.
+            // The other manifests are still deleted, since the write may have failed because the bucket is
+            // full.
             unwritten = Some(error);
             continue;
         }
@@ -483,9 +497,11 @@ pub(crate) async fn delete_manifests(
     Removed { refused: removed.refused.or(unwritten), ..removed }
 }
 
-/// Marks a timeline as retired, so that a restore selects it only with `--timeline`, and it blocks no empty start. Nothing is deleted, and the mark has no effect once the timeline is written again.
+/// Marks a timeline as retired, so that a restore selects it only with `--timeline`, and it blocks no empty
+/// start. Nothing is deleted, and the mark has no effect once the timeline is written again.
 ///
-/// Unless the timeline's leader has recorded its stop, this first waits as long as a running leader needs to write again. `on_wait` is called with the seconds of that wait.
+/// Unless the timeline's leader has recorded its stop, this first waits as long as a running leader needs to
+/// write again. `on_wait` is called with the seconds of that wait.
 ///
 /// # Errors
 /// There is no such timeline, its cluster is running, or the bucket failed.

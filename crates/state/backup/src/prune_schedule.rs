@@ -1,4 +1,5 @@
-//! Decides when a leader deletes expired backups. The writer reports events to a [`PruneSchedule`], and queries it for the next step. The module `prune` decides what is deleted.
+//! Decides when a leader deletes expired backups. The writer reports events to a [`PruneSchedule`], and
+//! queries it for the next step. The module `prune` decides what is deleted.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use crate::writer::LONGEST_BACKOFF;
 /// After this many consecutive failed writes the folder may be full, so pruning becomes due.
 const MAY_BE_FULL: u64 = 3;
 
-/// The delay after the bucket has refused a deletion. It is long, because pruning reads a full backup, and a bucket may lock its objects for weeks.
+/// The delay after the bucket has refused a deletion. It is long, because pruning reads a full backup, and a
+/// bucket may lock its objects for weeks.
 const RETRY: Duration = Duration::from_secs(3_600);
 
 /// The interval of pruning without a new full backup. Backups also expire while nothing is written.
@@ -18,7 +20,8 @@ const IDLE: Duration = Duration::from_secs(6 * 3_600);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next<'a> {
     Wait,
-    /// Retry the deletion of this one object. While the bucket refuses it, reading the whole folder again is useless.
+    /// Retry the deletion of this one object. While the bucket refuses it, reading the whole folder again is
+    /// useless.
     Probe(&'a str),
     /// Apply the retention.
     Prune,
@@ -63,7 +66,8 @@ impl PruneSchedule {
         !self.has_failed && !self.keeps_manifests
     }
 
-    /// Records whether the last round has read the folder, confirmed the leadership and checked for other writers. Pruning waits until it has.
+    /// Records whether the last round has read the folder, confirmed the leadership and checked for other
+    /// writers. Pruning waits until it has.
     pub(crate) fn set_folder_checked(&mut self, knows: bool) {
         self.is_folder_checked = knows;
     }
@@ -113,7 +117,8 @@ mod tests {
     #[test]
     fn events_decide_when_and_how_a_leader_deletes() {
         let at = Duration::from_secs;
-        // The events, all at second 0; the second of the next step; that step; whether rounds delete manifests.
+        // The events, all at second 0; the second of the next step; that step; whether rounds delete
+        // manifests.
         for (events, second, next, can_delete) in [
             ("", 21_600, Next::Prune, true),
             ("full", 25, Next::Prune, true),

@@ -1,4 +1,6 @@
-//! Relates the timelines of all clusters at one URL to each other. A restore with other members changes the cluster ID, so one cluster may have backups under several IDs. The IDs that restores connect form a *family*.
+//! Relates the timelines of all clusters at one URL to each other. A restore with other members changes the
+//! cluster ID, so one cluster may have backups under several IDs. The IDs that restores connect form a
+//! *family*.
 //!
 //! Only the times inside manifests are used, since copying the backups changes the times of their files.
 
@@ -61,7 +63,8 @@ impl Relatives {
         Relatives { timelines: all, highest_revision, highest_term }
     }
 
-    /// The time by which the source cluster of `successor` has written again, if it is still running. Until then, a copy that has just started cannot be distinguished from a true successor.
+    /// The time by which the source cluster of `successor` has written again, if it is still running. Until
+    /// then, a copy that has just started cannot be distinguished from a true successor.
     pub(crate) fn settled_at(&self, successor: u64) -> i64 {
         // An idle source cluster writes again when the copy begins its backups.
         let began = self.related(successor).map(|one| one.begin.time).max().unwrap_or(0);
@@ -86,7 +89,8 @@ impl Relatives {
         family
     }
 
-    /// The other cluster IDs from which `cluster` descends by restores. `cluster` was restored from the timeline `parent`.
+    /// The other cluster IDs from which `cluster` descends by restores. `cluster` was restored from the
+    /// timeline `parent`.
     pub(crate) fn ancestors(&self, cluster: u64, parent: Id) -> BTreeSet<u64> {
         let mut found = BTreeSet::from([cluster]);
         while let Some(next) = self.timelines.iter().find(|one| {
@@ -105,7 +109,8 @@ impl Relatives {
         self.timelines.iter().filter(move |one| family.contains(&one.cluster))
     }
 
-    /// The current ID of a restored cluster: the ID whose timeline began after all other IDs of the family had stopped writing or were retired. `None` unless there is exactly one.
+    /// The current ID of a restored cluster: the ID whose timeline began after all other IDs of the family
+    /// had stopped writing or were retired. `None` unless there is exactly one.
     pub(crate) fn successor(&self, cluster: u64) -> Option<u64> {
         let is_last = |new: &&Relative| {
             self.related(cluster)
@@ -135,7 +140,8 @@ impl Relatives {
         if having.is_empty() { Some(successor) } else { only(having) }
     }
 
-    /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect with `cluster`.
+    /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect
+    /// with `cluster`.
     pub(crate) fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
         let family = self.family(cluster);
         let is_candidate = |one: &&Relative| {
@@ -205,7 +211,8 @@ mod tests {
             may_be_copy: number == 6,
             is_retired: number == 6,
         };
-        // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a retired copy.
+        // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a
+        // retired copy.
         let timelines = [
             timeline(1, 1, None, 5),
             timeline(2, 2, Some(1), 90),

@@ -1,8 +1,14 @@
-//! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The lease clock does not advance meanwhile, so no lease expires. Compacted versions are removed after every flush, so the state is never much larger than the member's was. Outside of a member, another thread flushes and compacts, and the store is synced only at the end.
+//! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use.
+//! The lease clock does not advance meanwhile, so no lease expires. Compacted versions are removed after
+//! every flush, so the state is never much larger than the member's was. Outside of a member, another thread
+//! flushes and compacts, and the store is synced only at the end.
 //!
-//! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has matched.
+//! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has
+//! matched.
 //!
-//! A flush writes only the changes that were *sealed*, which closes their batch in the write buffer. Only applying an entry shows whether it raises the revision. So the replay to a revision applies one entry too many, and never seals that entry. The store then has the state before it, as after a crash.
+//! A flush writes only the changes that were *sealed*, which closes their batch in the write buffer. Only
+//! applying an entry shows whether it raises the revision. So the replay to a revision applies one entry too
+//! many, and never seals that entry. The store then has the state before it, as after a crash.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -36,10 +42,12 @@ use crate::write_behind::{COMPACTION_ROWS, WriteBehind};
 /// The name of the store in a scratch directory.
 const STORE: &str = "state.redb";
 
-/// A callback for progress. Its arguments are the name of the step, the bytes that are done, and the total bytes.
+/// A callback for progress. Its arguments are the name of the step, the bytes that are done, and the total
+/// bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
-/// The name of the step that reads a compressed full backup. The step is first reported before anything is written.
+/// The name of the step that reads a compressed full backup. The step is first reported before anything is
+/// written.
 pub const DECOMPRESSING: &str = "decompressing";
 
 /// What is known about the store of [`rebuild`].
@@ -51,8 +59,8 @@ pub struct Rebuilt {
     pub rows: Option<IndexedRows>,
 }
 
-/// Writes the wanted state to `file` as a store, which [`Backend::adopt`] gives to a new member. `scratch` is a directory on the
-/// same file system. The file appears only when it is complete.
+/// Writes the wanted state to `file` as a store, which [`Backend::adopt`] gives to a new member. `scratch` is
+/// a directory on the same file system. The file appears only when it is complete.
 ///
 /// # Errors
 /// The same as for [`save`].
@@ -82,8 +90,8 @@ pub async fn rebuild(
     Ok((found, Rebuilt { index, rows }))
 }
 
-/// Writes the wanted state to `file` as an etcd snapshot. `scratch` is a directory on the same file system with room for the
-/// state twice. The file appears only when it is complete, and only its owner can read it.
+/// Writes the wanted state to `file` as an etcd snapshot. `scratch` is a directory on the same file system
+/// with room for the state twice. The file appears only when it is complete, and only its owner can read it.
 ///
 /// # Errors
 /// The state is not in the backups, an object that it needs is damaged, or the disk failed.
@@ -106,7 +114,8 @@ pub async fn save(
     Ok(found)
 }
 
-/// Tries routes until one has no damage. Each attempt gets an empty directory, and that of the last one is returned.
+/// Tries routes until one has no damage. Each attempt gets an empty directory, and that of the last one is
+/// returned.
 async fn by_any_route(
     archive: &Archive,
     wanted: Wanted,
@@ -132,7 +141,8 @@ fn at_full(route: &Route) -> Reached {
 /// Rebuilds the end of a route in the empty directory `scratch`, and returns the hash of its keys.
 ///
 /// # Errors
-/// An object is damaged or missing, or the disk failed. [`Error::Skipped`] as soon as the replay would exceed `budget`.
+/// An object is damaged or missing, or the disk failed. [`Error::Skipped`] as soon as the replay would exceed
+/// `budget`.
 pub async fn replay_for_drill(
     archive: &Archive,
     route: &Route,
@@ -195,7 +205,8 @@ async fn read(
     archive.read_full(full, sink).await
 }
 
-/// Reads a full backup, and calls `visit` with each `(bucket, key, value)` of its bbolt database. The pairs are valid only if this succeeds.
+/// Reads a full backup, and calls `visit` with each `(bucket, key, value)` of its bbolt database. The pairs
+/// are valid only if this succeeds.
 pub(crate) async fn read_pairs(
     archive: &Archive,
     full: &Full,
@@ -209,7 +220,8 @@ pub(crate) async fn read_pairs(
     scan.finish(&mut visit).map_err(blame)
 }
 
-/// Checks that the disk has room for `bytes`, and returns a writer that keeps checking the free space while `file` grows.
+/// Checks that the disk has room for `bytes`, and returns a writer that keeps checking the free space while
+/// `file` grows.
 fn guard(file: &File, dir: &Path, bytes: u64) -> Result<SpaceGuard, Error> {
     let guard = file.try_clone().map(SpaceGuard::new);
     guard.and_then(|guard| guard.check_room(bytes).map(|()| guard)).map_err(cannot_write(dir))
@@ -241,7 +253,8 @@ impl<'a> LoadedFull<'a> {
     ) -> Result<Self, Error> {
         let path = scratch.join(STORE);
         let backend = Backend::open(Storage::File(path.clone()), options).map_err(cannot_write(scratch))?;
-        // A snapshot's pages are at least half full, so the store needs at least half its size. The store checks the free space again while it grows.
+        // A snapshot's pages are at least half full, so the store needs at least half its size. The store
+        // checks the free space again while it grows.
         backend.file().check_room(full.size / 2).map_err(Error::local)?;
         let mut state = backend.begin_receiving(backend::Target::Beside).map_err(Error::local)?;
         read_pairs(archive, full, budget, progress, |bucket, key, value| state.put(bucket, key, value))
@@ -301,7 +314,8 @@ pub(crate) struct Replay<'a> {
     space: Option<SpaceGuard>,
     /// What has changed within the wanted revision.
     changes: Changes,
-    /// The last state with the requested revision, and its rows. Set once the machine has applied the entry that raises the revision.
+    /// The last state with the requested revision, and its rows. Set once the machine has applied the entry
+    /// that raises the revision.
     passed: Option<(Moment, IndexedRows)>,
 }
 
@@ -317,7 +331,8 @@ impl<'a> Replay<'a> {
         LoadedFull::download(archive, full, scratch, budget.options(), budget, progress).await?.open(budget)
     }
 
-    /// Opens a full backup in a temporary file. The file never has a name, so nothing is left of it, however the process exits.
+    /// Opens a full backup in a temporary file. The file never has a name, so nothing is left of it, however
+    /// the process exits.
     pub(crate) async fn unnamed(
         archive: &Archive,
         full: &Full,
@@ -462,7 +477,8 @@ impl<'a> Replay<'a> {
         self.flush_if_full().map(|()| applied)
     }
 
-    /// Flushes the write buffer if it is full. While another thread is flushing, the buffer may grow to twice its limit.
+    /// Flushes the write buffer if it is full. While another thread is flushing, the buffer may grow to twice
+    /// its limit.
     fn flush_if_full(&mut self) -> Result<(), Error> {
         let is_writing = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
         if self.backend.buffered_bytes() < self.budget.options().flush_bytes * (1 + usize::from(is_writing)) {
@@ -537,7 +553,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Converts a failure of the state machine into damage of the object `name`, unless the local store has failed.
+/// Converts a failure of the state machine into damage of the object `name`, unless the local store has
+/// failed.
 fn failed(name: &str, failure: &apply::Failure) -> Error {
     match failure {
         apply::Failure::Backend(backend::Error::Storage(_)) => Error::local(failure),

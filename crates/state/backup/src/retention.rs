@@ -1,4 +1,5 @@
-//! The rules of `--backup-retention`, which decide which full backups are kept. The increments after a full backup are kept with it.
+//! The rules of `--backup-retention`, which decide which full backups are kept. The increments after a full
+//! backup are kept with it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,7 +29,8 @@ pub struct Retention {
 }
 
 impl Default for Retention {
-    /// Keeps the five newest backups, every point in time of two days, seven daily backups and four weekly ones.
+    /// Keeps the five newest backups, every point in time of two days, seven daily backups and four weekly
+    /// ones.
     fn default() -> Retention {
         Retention { newest: 5, all: 2 * DAY, days: 7, weeks: 4 }
     }
@@ -79,7 +81,8 @@ pub(crate) struct Dated {
     pub(crate) time: i64,
     /// The cluster's uptime in seconds since the backup's last state.
     pub(crate) age: i64,
-    /// Whether `age` comes from the manifest's uptime counter. Otherwise it is an estimate, which lacks the periods whose backups were pruned.
+    /// Whether `age` comes from the manifest's uptime counter. Otherwise it is an estimate, which lacks the
+    /// periods whose backups were pruned.
     pub(crate) is_counted: bool,
     /// See [`crate::Full::is_extra`].
     pub(crate) is_extra: bool,
@@ -98,7 +101,8 @@ impl Retention {
 
     /// The positions in `backups`, which has the oldest first, of those that are not kept.
     ///
-    /// A regular backup and the extra ones after it count as one backup. So each rule keeps the same points in time as if there were no extra backups.
+    /// A regular backup and the extra ones after it count as one backup. So each rule keeps the same points
+    /// in time as if there were no extra backups.
     pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
         let groups: Vec<&[Dated]> = backups.chunk_by(|_, next| next.is_extra).collect();
         let merged: Vec<Dated> =
@@ -109,10 +113,12 @@ impl Retention {
         group_of_each.enumerate().filter(|(_, group)| expired.contains(group)).map(|(at, _)| at).collect()
     }
 
-    /// The positions of the backups that no rule keeps. A clock that jumps ahead adds calendar days and weeks, but no uptime. So a daily or weekly backup expires only if its age has passed the limit too.
+    /// The positions of the backups that no rule keeps. A clock that jumps ahead adds calendar days and
+    /// weeks, but no uptime. So a daily or weekly backup expires only if its age has passed the limit too.
     fn expired(&self, backups: &[Dated]) -> Vec<usize> {
         let times: Vec<i64> = backups.iter().map(|backup| backup.time).collect();
-        // Whether a backup is the last of its day or week, whose seconds are `length`. That backup is the one to keep.
+        // Whether a backup is the last of its day or week, whose seconds are `length`. That backup is the one
+        // to keep.
         let is_last = |at: usize, length: i64| {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
             of(at) != of(at + 1)

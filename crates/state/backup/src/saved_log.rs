@@ -1,4 +1,5 @@
-//! Reads the increments of a timeline as one Raft log. A forced start or a promotion fetches from it the entries that the member lacks.
+//! Reads the increments of a timeline as one Raft log. A forced start or a promotion fetches from it the
+//! entries that the member lacks.
 
 use apply::backups::Record;
 use raft::{Entry, Index, Term};
@@ -26,7 +27,8 @@ pub struct SavedLog {
 }
 
 impl SavedLog {
-    /// Waits until the bucket responds to any request. A listing returns only after its last page, so this reads a small object instead, which need not exist.
+    /// Waits until the bucket responds to any request. A listing returns only after its last page, so this
+    /// reads a small object instead, which need not exist.
     pub async fn await_response(archive: &Archive) {
         let _ = archive.objects.get(&members::name(0)).await;
     }
@@ -60,7 +62,8 @@ impl SavedLog {
         Ok(logs.collect())
     }
 
-    /// Returns the term of the entry `after`, and the following entries up to the end of one increment. Returns `None` if no increment has the next entry.
+    /// Returns the term of the entry `after`, and the following entries up to the end of one increment.
+    /// Returns `None` if no increment has the next entry.
     ///
     /// # Errors
     /// Increments with the next entry are listed, but none can be read.

@@ -52,7 +52,8 @@ impl Schedule {
     /// Whether a backup is due at `now` if the last one was made at `last`. Times are seconds since 1970.
     pub fn is_due(&self, last: i64, now: i64) -> bool {
         if last > now + 60 {
-            // The last run is dated in the future, so the clock was wrong. Waiting for that time could stop the backups for long.
+            // The last run is dated in the future, so the clock was wrong. Waiting for that time could stop
+            // the backups for long.
             return true;
         }
         match self {
@@ -66,7 +67,8 @@ impl Schedule {
     }
 }
 
-/// Parses a duration such as `1h30m`, `7d` or `2w`. Returns `None` unless it is a positive whole number of seconds.
+/// Parses a duration such as `1h30m`, `7d` or `2w`. Returns `None` unless it is a positive whole number of
+/// seconds.
 pub fn seconds(text: &str) -> Option<i64> {
     let nanos = parse_with_days(text).filter(|nanos| *nanos > 0 && nanos % SECOND == 0)?;
     i64::try_from(nanos / SECOND).ok()

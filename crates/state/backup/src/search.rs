@@ -19,10 +19,12 @@ use crate::times;
 /// The most damaged or missing objects that a search avoids before it fails.
 const MAX_AVOIDED: usize = 20;
 
-/// The shortest wait for the manifest of a new increment, and the increment's age at which the wait ends, both in seconds. The shortest wait applies because the bucket's clock may differ from the reader's.
+/// The shortest wait for the manifest of a new increment, and the increment's age at which the wait ends,
+/// both in seconds. The shortest wait applies because the bucket's clock may differ from the reader's.
 const MANIFEST_WAIT: (i64, i64) = (3, 30);
 
-/// The seconds within which a running leader publishes its next manifest, if it has new entries or a request note.
+/// The seconds within which a running leader publishes its next manifest, if it has new entries or a request
+/// note.
 pub(crate) const HEARTBEAT: i64 = 25;
 
 /// The point up to which backups are restored.
@@ -85,7 +87,8 @@ pub struct RestorePoint {
     pub avoided: Vec<String>,
     /// If a revision was requested: the gap or the damage that may hide a later state with the same revision.
     pub hidden_by: Option<String>,
-    /// If a revision was requested: what has changed from its first state to this one. Known only after a replay.
+    /// If a revision was requested: what has changed from its first state to this one. Known only after a
+    /// replay.
     pub changes: Changes,
 }
 
@@ -103,7 +106,9 @@ pub async fn find(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Err
     Search::new(archive, wanted).next().await
 }
 
-/// Waits until it is known whether a competing cluster writes to the folder. A copy that has just started looks like the cluster's successor until the source cluster writes again. Before a wait, `on_wait` is called with its longest duration in seconds.
+/// Waits until it is known whether a competing cluster writes to the folder. A copy that has just started
+/// looks like the cluster's successor until the source cluster writes again. Before a wait, `on_wait` is
+/// called with its longest duration in seconds.
 ///
 /// # Errors
 /// The bucket failed.
@@ -140,7 +145,8 @@ pub(crate) async fn settle(
     Ok(())
 }
 
-/// Whether `until` lies before the term of the newest writer. A copy and its source cluster share such states, so it does not matter which of them is selected.
+/// Whether `until` lies before the term of the newest writer. A copy and its source cluster share such
+/// states, so it does not matter which of them is selected.
 fn is_of_earlier_term(timeline: &Timeline, until: Until) -> bool {
     let (newest, _) = timeline.newest().end_entry();
     let fulls = timeline.manifests().map(|manifest| (manifest.full.term, manifest.full.moment()));
@@ -206,7 +212,8 @@ impl<'a> Search<'a> {
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
             match self.within(&catalog, &timelines, timeline, &defects).await {
                 Ok(found) => {
-                    // Wait for the manifest of an unlisted increment, but only for the first one seen. Later increments are newer than the request.
+                    // Wait for the manifest of an unlisted increment, but only for the first one seen. Later
+                    // increments are newer than the request.
                     let unlisted = catalog.unlisted(timeline).filter(|_| self.wanted.until == Until::Newest);
                     let Some((name, _)) =
                         unlisted.filter(|(_, last)| found.moment.index < *awaited.get_or_insert(*last))
@@ -233,7 +240,8 @@ impl<'a> Search<'a> {
                     sleep(pause).await;
                     waited += pause;
                 }
-                // Objects may have been pruned between the listing of manifests and that of objects. Their manifests are then gone too, so list again.
+                // Objects may have been pruned between the listing of manifests and that of objects. Their
+                // manifests are then gone too, so list again.
                 Err(Error::NotCovered(_))
                     if missing_before.len() < MAX_AVOIDED
                         && missing.keys().any(|name| !missing_before.contains_key(name)) =>
@@ -288,7 +296,8 @@ impl<'a> Search<'a> {
             Until::Entry(index) | Until::Within { index, .. } => Target::Entry(index),
             Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
         };
-        // Prefer a route that the given keys can decrypt. If there is none, any route is used, and its replay reports the missing key.
+        // Prefer a route that the given keys can decrypt. If there is none, any route is used, and its replay
+        // reports the missing key.
         let unusable: Defects = lacking_keys(self.archive, timeline).chain(defects.clone()).collect();
         let route = timeline.route(target, &unusable).or_else(|| timeline.route(target, defects));
         let route = route.ok_or_else(|| refuse(None))?;
@@ -348,7 +357,8 @@ pub(crate) fn lacking_keys(archive: &Archive, timeline: &Timeline) -> impl Itera
     })
 }
 
-/// Describes the gap or the damage after the end of `route` that may hide a later state with the same revision.
+/// Describes the gap or the damage after the end of `route` that may hide a later state with the same
+/// revision.
 fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &Defects) -> Option<String> {
     let end = route.end();
     if route.target != Target::Revision(end.revision) || timeline.is_raised_after(end) {
@@ -393,7 +403,8 @@ pub(crate) fn choose<'a>(
         }
     };
     let latest: Vec<&Timeline> = timelines.iter().filter(|timeline| timeline.is_latest).collect();
-    // A retired timeline is selected only by its ID. If a matching timeline has a competitor, either may be the copy, so the operator must choose.
+    // A retired timeline is selected only by its ID. If a matching timeline has a competitor, either may be
+    // the copy, so the operator must choose.
     let mut containing: Vec<&Timeline> =
         timelines.iter().filter(|timeline| !timeline.is_retired).filter(contains_target).collect();
     if containing.iter().any(|timeline| timeline.has_competitor) {

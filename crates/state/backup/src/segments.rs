@@ -1,8 +1,11 @@
 //! Keeps a round from rewriting the list of all increments since the full backup.
 //!
-//! A manifest with [`length`] increments is *sealed*. The next manifests are *segments*: each begins with the last increment of the sealed one, and omits the earlier increments. Increments have unique names, so a reader can join a segment to any manifest that lists the segment's first increment.
+//! A manifest with [`length`] increments is *sealed*. The next manifests are *segments*: each begins with the
+//! last increment of the sealed one, and omits the earlier increments. Increments have unique names, so a
+//! reader can join a segment to any manifest that lists the segment's first increment.
 //!
-//! The field `FULL` of the file name distinguishes these cases. For a full backup at index 100 and the increments `a` to `f`:
+//! The field `FULL` of the file name distinguishes these cases. For a full backup at index 100 and the
+//! increments `a` to `f`:
 //!
 //! ```text
 //!   name has FULL = 101      full 100   a b c            sealed
@@ -10,7 +13,9 @@
 //!   name has FULL = e.last   full 100           e f      a segment, which the next round replaces
 //! ```
 //!
-//! A leader publishes a *whole* manifest, which omits nothing, after it has read all manifests, before the next full backup, and when it stops. The whole manifest replaces the segments, so only the newest backup has any.
+//! A leader publishes a *whole* manifest, which omits nothing, after it has read all manifests, before the
+//! next full backup, and when it stops. The whole manifest replaces the segments, so only the newest backup
+//! has any.
 //!
 //! A sealed manifest never has the index of the full backup in its name: see `legacy`.
 
@@ -41,7 +46,8 @@ pub(crate) enum Base {
     Open { full: u64 },
     /// The list begins at the full backup with the index `full`, and the manifest is sealed.
     Sealed { full: u64 },
-    /// The list begins at the increment that ends with the index `shared_last`, which is at least two after the full backup's.
+    /// The list begins at the increment that ends with the index `shared_last`, which is at least two after
+    /// the full backup's.
     Segment { shared_last: u64 },
 }
 
@@ -88,7 +94,8 @@ impl Manifest {
         }
     }
 
-    /// Returns a copy without the first `omitted` increments. `self` is unchanged afterwards, and is mutable only to avoid cloning them.
+    /// Returns a copy without the first `omitted` increments. `self` is unchanged afterwards, and is mutable
+    /// only to avoid cloning them.
     pub(crate) fn segment(&mut self, omitted: usize) -> Manifest {
         let log = std::mem::take(&mut self.log);
         let segment = Manifest { log: log[omitted..].to_vec(), ..self.clone() };
@@ -115,7 +122,8 @@ impl Manifest {
     }
 }
 
-/// Prepends the omitted increments to each writer's last segment of a backup. If an earlier segment is lost, the result is still a segment.
+/// Prepends the omitted increments to each writer's last segment of a backup. If an earlier segment is lost,
+/// the result is still a segment.
 pub(crate) fn join(entries: &mut [CatalogEntry]) {
     for at in 0..entries.len() {
         let last = &entries[at];

@@ -1,7 +1,9 @@
-//! The session of a writer, which is one leader in one term: the timeline that it writes, and its current manifest.
+//! The session of a writer, which is one leader in one term: the timeline that it writes, and its current
+//! manifest.
 //!
-//! A leader continues a timeline only if the log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
-//! backup and never mixes two logs. Every method can be interrupted at any point and called again.
+//! A leader continues a timeline only if the log has that timeline's last entry. Otherwise it begins a new
+//! timeline, which costs a full backup and never mixes two logs. Every method can be interrupted at any point
+//! and called again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +33,8 @@ use crate::writer::LONGEST_BACKOFF;
 /// The bytes of entries that are read from the log at a time.
 pub(crate) const READ: usize = 512 << 10;
 
-/// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little memory.
+/// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little
+/// memory.
 pub(crate) const INCREMENT: usize = 6 << 20;
 
 /// The seconds after which an idle leader publishes its manifest again. The alert rules allow twice as many.
@@ -43,7 +46,8 @@ pub(crate) struct Session {
     pub(crate) writer: Id,
     /// The writer of the newest manifest of this cluster: an earlier leader, until this one has published.
     pub(crate) last_writer: Option<Id>,
-    /// The time before which nothing is pruned. If this cluster is a copy, its source cluster has written again by then, which reveals the conflict.
+    /// The time before which nothing is pruned. If this cluster is a copy, its source cluster has written
+    /// again by then, which reveals the conflict.
     pub(crate) settled_at: Duration,
     /// The protection of the newest backups, which this session continues or replaces, if there are any.
     pub(crate) found: Option<Protection>,
@@ -51,7 +55,8 @@ pub(crate) struct Session {
     pub(crate) drill_error: Option<String>,
     /// The retention that this writer applies, and records in its manifests.
     pub(crate) retention: Option<Retention>,
-    /// This field and `parent`, `unrestored`, `after` and `displaced_at` are copied to the [`Manifest`] fields of the same names.
+    /// This field and `parent`, `unrestored`, `after` and `displaced_at` are copied to the [`Manifest`]
+    /// fields of the same names.
     history: u32,
     parent: Option<Parent>,
     unrestored: BTreeSet<Id>,
@@ -65,19 +70,22 @@ pub(crate) struct Session {
     pub(crate) manifest: Option<Manifest>,
     /// How many increments of `manifest` the next publication omits: see `segments`.
     pub(crate) omitted: usize,
-    /// The key IDs of the objects that `manifest` had when this writer adopted it. `Some(None)` is an unencrypted object, and `None` is an object of the first release, whose key is not recorded.
+    /// The key IDs of the objects that `manifest` had when this writer adopted it. `Some(None)` is an
+    /// unencrypted object, and `None` is an object of the first release, whose key is not recorded.
     pub(crate) earlier_keys: BTreeSet<Option<Option<String>>>,
     /// An uploaded full backup that has no manifest yet.
     pub(crate) uploaded: Option<Full>,
     /// The file name of the last manifest that was published.
     pub(crate) published: Option<String>,
-    /// The time until which an unchanged manifest is not published again; zero while the manifest has changes.
+    /// The time until which an unchanged manifest is not published again; zero while the manifest has
+    /// changes.
     idle_until: Duration,
     /// The path of the last published manifest that omits no increment.
     pub(crate) published_whole: Option<String>,
     /// The gaps of this timeline, and those between it and the one that it continues.
     pub(crate) gaps: Vec<Gap>,
-    /// While there is no manifest: the last revision that can be restored, or 0. A gap follows it, up to the next full backup.
+    /// While there is no manifest: the last revision that can be restored, or 0. A gap follows it, up to the
+    /// next full backup.
     lost_after: Option<i64>,
     /// The timeline of the former leaders, if no log has reached back far enough to continue it.
     predecessor: Option<Id>,
@@ -90,8 +98,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Decides which timeline this leader writes. The leadership was confirmed after `catalog` was read, so a manifest that is ahead
-    /// of this member's log belongs to another timeline.
+    /// Decides which timeline this leader writes. The leadership was confirmed after `catalog` was read, so a
+    /// manifest that is ahead of this member's log belongs to another timeline.
     pub(crate) async fn begin(
         source: &impl Source,
         archive: &Archive,
@@ -109,9 +117,11 @@ impl Session {
                 _ => {}
             }
         }
-        // The log may contain the end of a replaced timeline. That timeline is not continued if the log may also belong to the latest one.
+        // The log may contain the end of a replaced timeline. That timeline is not continued if the log may
+        // also belong to the latest one.
         let own = own.filter(|own| own.is_latest || may_be_own.is_none());
-        // If this leader continues another member's timeline, that member has only lost its leadership. Any other writer that has not stopped may belong to a source cluster, of which this cluster is a copy.
+        // If this leader continues another member's timeline, that member has only lost its leadership. Any
+        // other writer that has not stopped may belong to a source cluster, of which this cluster is a copy.
         let may_still_run = |timeline: &&Timeline| {
             let is_continued = !is_forced && own.is_some_and(|own| own.id == timeline.id);
             let is_succeeded = is_continued && timeline.newest().member != format!("{:x}", source.id());
@@ -169,7 +179,8 @@ impl Session {
             if !is_planted(Fault::ForgetsGaps) {
                 session.gaps.clone_from(&manifest.gaps);
             }
-            // The other latest timelines are competitors, since an earlier leader has not recognized them as late manifests of this cluster.
+            // The other latest timelines are competitors, since an earlier leader has not recognized them as
+            // late manifests of this cluster.
             let others = timelines.iter().filter(|other| other.is_latest && other.id != own.id);
             session.competitors = others.map(|other| other.end.name.writer).collect();
             return Ok(session);
@@ -179,7 +190,8 @@ impl Session {
         if own.is_some() || may_be_own.is_none() {
             session.parent = ancestry::parent(source, &timelines).await?.or(session.parent);
         }
-        // Check whether the cluster has started empty by accident. In a log that began empty, the revision is at most the index. A higher revision comes from a forced start.
+        // Check whether the cluster has started empty by accident. In a log that began empty, the revision is
+        // at most the index. A higher revision comes from a forced start.
         let own_state = source.moments().newest(0);
         if source.beginning().is_unchosen && own_state.revision.unsigned_abs() <= own_state.index {
             session.unrestored.extend(ancestry::unrestored(source, catalog, &timelines).await?);
@@ -193,7 +205,8 @@ impl Session {
         if timelines.is_empty() && location.is_some_and(|location| location.follows_loss) {
             session.lost_after = Some(0);
         }
-        // Until the first full backup is complete, only these notes show that the earlier timelines lack the newest state.
+        // Until the first full backup is complete, only these notes show that the earlier timelines lack the
+        // newest state.
         let latest = timelines
             .iter()
             .filter(|timeline| timeline.is_latest)
@@ -202,7 +215,8 @@ impl Session {
             let note = beginning_note(source.moments().newest(0).revision, after);
             archive.objects.put(&format!("{PUBLISHED}/{note}"), Vec::new()).await?;
         }
-        // The source cluster of a restored cluster may have another ID. Request a manifest from each cluster at the URL, which shows whether it is running.
+        // The source cluster of a restored cluster may have another ID. Request a manifest from each cluster
+        // at the URL, which shows whether it is running.
         if session.parent.is_some() {
             for other in archive.neighbours().await {
                 other.request_recheck(&session.timeline.to_string()).await;
@@ -213,7 +227,8 @@ impl Session {
         Ok(session)
     }
 
-    /// Records the gap after `earlier`. This log may continue that timeline, but no member has its last entry any longer.
+    /// Records the gap after `earlier`. This log may continue that timeline, but no member has its last entry
+    /// any longer.
     fn record_gap_after(&mut self, source: &impl Source, earlier: &Timeline) {
         self.predecessor = Some(earlier.end.name.timeline);
         let DataOrigin { handover, parent, .. } = source.beginning();
@@ -223,7 +238,8 @@ impl Session {
         }
         let last = earlier.last().revision;
         warn_of_gap(last, source.moments().newest(0).revision);
-        // A failover from `earlier` raises the revision by billions. The skipped revisions never existed, so they are not recorded as a gap.
+        // A failover from `earlier` raises the revision by billions. The skipped revisions never existed, so
+        // they are not recorded as a gap.
         if parent.is_none_or(|parent| Some(parent.timeline) != self.predecessor) {
             let elapsed = Uptime::of(earlier).total();
             let inherited = earlier.newest().gaps.iter();
@@ -232,7 +248,8 @@ impl Session {
         }
     }
 
-    /// Writes a note that shows that this leader is running, while it publishes no manifest. A failure is ignored, so that the leader can still prune a full folder.
+    /// Writes a note that shows that this leader is running, while it publishes no manifest. A failure is
+    /// ignored, so that the leader can still prune a full folder.
     pub(crate) async fn respond(&mut self, source: &impl Source, archive: &Archive, catalog: &Catalog) {
         let requests = catalog.requests();
         if self.responded != Some(requests)
@@ -242,7 +259,8 @@ impl Session {
         }
     }
 
-    /// Adds the time since the last round to the uptime. The time is capped, since more than a backoff and a slow round means that the process was paused.
+    /// Adds the time since the last round to the uptime. The time is capped, since more than a backoff and a
+    /// slow round means that the process was paused.
     pub(crate) fn count_uptime(&mut self, now: Duration) {
         self.uptime += (now - std::mem::replace(&mut self.counted_at, now)).min(2 * LONGEST_BACKOFF);
     }
@@ -261,7 +279,8 @@ impl Session {
         }
     }
 
-    /// Records which manifests of other writers precede this writer's. Returns the timelines that compete with this one.
+    /// Records which manifests of other writers precede this writer's. Returns the timelines that compete
+    /// with this one.
     pub(crate) async fn check_other_writers(
         &mut self,
         source: &impl Source,
@@ -275,7 +294,8 @@ impl Session {
             {
                 continue;
             }
-            // The last manifest of an earlier leader may arrive late. If no log has the entries to compare it with, that is no evidence of another cluster.
+            // The last manifest of an earlier leader may arrive late. If no log has the entries to compare it
+            // with, that is no evidence of another cluster.
             let may_be_late = [Some(self.timeline), self.predecessor].contains(&Some(name.timeline))
                 && !self.competitors.contains(&name.writer)
                 && !is_planted(Fault::UnknownMeansRival);
@@ -286,7 +306,8 @@ impl Session {
                 conflicts.push(if name.timeline == self.timeline { name.writer } else { timeline.id });
             }
         }
-        // This writer's manifests replace the lost ones of its timeline, unless they belong to a branch with another log.
+        // This writer's manifests replace the lost ones of its timeline, unless they belong to a branch with
+        // another log.
         for (name, _) in &catalog.broken {
             let upto = self.after.get(&name.writer).copied();
             let mut readable = catalog.entries.iter().filter(|entry| entry.name.writer == name.writer);
@@ -298,7 +319,9 @@ impl Session {
         Ok(conflicts)
     }
 
-    /// Whether a later leader has continued this writer's timeline, and has saved the entry `index` of this writer's `term`. A copy of the cluster continues the timeline too, but its entries since the copy was made have another term.
+    /// Whether a later leader has continued this writer's timeline, and has saved the entry `index` of this
+    /// writer's `term`. A copy of the cluster continues the timeline too, but its entries since the copy was
+    /// made have another term.
     pub(crate) async fn is_saved_by_successor(
         &self,
         source: &impl Source,
@@ -328,7 +351,8 @@ impl Session {
         Ok(false)
     }
 
-    /// Abandons the manifest, so that a full backup is written. `restorable` is the last revision that the backups still have.
+    /// Abandons the manifest, so that a full backup is written. `restorable` is the last revision that the
+    /// backups still have.
     pub(crate) fn give_up_manifest(&mut self, restorable: i64) {
         self.manifest = None;
         self.lost_after = Some(restorable);
@@ -376,7 +400,8 @@ impl Session {
         Ok(())
     }
 
-    /// Makes the uploaded full backup the one that increments are added to. The current manifest must already list the entries up to that backup.
+    /// Makes the uploaded full backup the one that increments are added to. The current manifest must already
+    /// list the entries up to that backup.
     pub(crate) fn switch(&mut self, cluster: u64) {
         let Some(full) = self.uploaded.take() else { return };
         let uptime = self.uptime.as_secs() as i64;
@@ -426,7 +451,8 @@ impl Session {
         manifest.after.clone_from(&self.after);
         manifest.unrestored.clone_from(&self.unrestored);
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
-        // The sequence number is raised before the write, since a write that reports a failure may still have succeeded.
+        // The sequence number is raised before the write, since a write that reports a failure may still have
+        // succeeded.
         self.sequence += 1;
         let mut segment = manifest.segment(self.omitted);
         let (file, bytes) = segment.encode(self.timeline, self.writer, self.sequence)?;
@@ -443,8 +469,9 @@ impl Session {
         Ok(Some(segment))
     }
 
-    /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the last update, so
-    /// each manifest stays for one interval, and readers that have listed it can still read it.
+    /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the
+    /// last update, so each manifest stays for one interval, and readers that have listed it can still read
+    /// it.
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a ManifestName> {
         let is_replaced = |name: &&ManifestName| {
             let full = catalog.entry(catalog.group_of(name)).map(|entry| &entry.manifest.full);
@@ -468,7 +495,8 @@ fn warn_of_gap(from: i64, to: i64) {
     );
 }
 
-/// Determines the extent and the size of a manifest's next increment. Returns `None` if the log no longer has its entries. Once the increment has `bytes`, it ends at the first entry whose revision is known.
+/// Determines the extent and the size of a manifest's next increment. Returns `None` if the log no longer has
+/// its entries. Once the increment has `bytes`, it ends at the first entry whose revision is known.
 pub(crate) async fn outline(
     source: &impl Source,
     manifest: &Manifest,

@@ -15,7 +15,8 @@ use crate::planted::{Fault, is_planted};
 use crate::timeline::Route;
 use crate::writer::TICK;
 
-/// The member in which the writer runs. The server implements this trait, and so do the tests and the simulator.
+/// The member in which the writer runs. The server implements this trait, and so do the tests and the
+/// simulator.
 pub trait Source: Send + Sync {
     /// This member's id.
     fn id(&self) -> u64;
@@ -28,7 +29,8 @@ pub trait Source: Send + Sync {
         Vec::new()
     }
 
-    /// Whether another member is expected to register in the folder (see `members`): it can lead, it responds, and its release registers.
+    /// Whether another member is expected to register in the folder (see `members`): it can lead, it
+    /// responds, and its release registers.
     fn should_register(&self, _member: u64) -> impl Future<Output = bool> {
         async { true }
     }
@@ -46,7 +48,8 @@ pub trait Source: Send + Sync {
         true
     }
 
-    /// Commits a change of the record, if this member still leads in `term`. Returns true once the change is applied here.
+    /// Commits a change of the record, if this member still leads in `term`. Returns true once the change is
+    /// applied here.
     fn record(&self, change: Change, term: u64) -> impl Future<Output = bool> + Send;
 
     /// Where this member's data came from.
@@ -57,7 +60,8 @@ pub trait Source: Send + Sync {
         self.leading_term().unwrap_or(0)
     }
 
-    /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
+    /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier
+    /// terms.
     fn leading_term(&self) -> Option<u64>;
 
     /// Whether the cluster is replaced by a promoted replica, which writes the backups from then on.
@@ -65,12 +69,14 @@ pub trait Source: Send + Sync {
         false
     }
 
-    /// Whether this member's data differ from those of a majority. It then writes nothing, not even when it stops.
+    /// Whether this member's data differ from those of a majority. It then writes nothing, not even when it
+    /// stops.
     fn differs_from_majority(&self) -> bool {
         false
     }
 
-    /// Confirms with a quorum that this member still leads in `term`. If so, the member has applied all that was committed before the call.
+    /// Confirms with a quorum that this member still leads in `term`. If so, the member has applied all that
+    /// was committed before the call.
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send;
 
     /// Seconds since 1970, by a clock that may be wrong.
@@ -82,8 +88,9 @@ pub trait Source: Send + Sync {
     /// Waits for `time`.
     fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;
 
-    /// Waits for at most `limit`. It returns earlier if the term, the leadership or the peers may have changed, or the log may have
-    /// grown by an increment. The default implementation returns after at most a second.
+    /// Waits for at most `limit`. It returns earlier if the term, the leadership or the peers may have
+    /// changed, or the log may have grown by an increment. The default implementation returns after at most a
+    /// second.
     fn watch(&self, limit: Duration) -> impl Future<Output = ()> + Send {
         self.sleep(limit.min(TICK))
     }
@@ -97,8 +104,8 @@ pub trait Source: Send + Sync {
     /// The bytes that the log has grown by since the member started.
     fn logged(&self) -> u64;
 
-    /// The term of the entry `after`, and the following entries up to `upto`: as many as fit into `bytes`, and at least one if
-    /// it is on disk. None if the log begins later.
+    /// The term of the entry `after`, and the following entries up to `upto`: as many as fit into `bytes`,
+    /// and at least one if it is on disk. None if the log begins later.
     fn read_log(
         &self,
         after: Index,
@@ -106,7 +113,9 @@ pub trait Source: Send + Sync {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Error>> + Send;
 
-    /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. This member lacks entries that the backups still need if it is new, or has installed a snapshot. An error means that a member may have the entries, but has not responded.
+    /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. This
+    /// member lacks entries that the backups still need if it is new, or has installed a snapshot. An error
+    /// means that a member may have the entries, but has not responded.
     fn read_log_of_peers(
         &self,
         _after: Index,
@@ -118,7 +127,8 @@ pub trait Source: Send + Sync {
     /// Starts a snapshot of the member's state, for a full backup.
     fn take(&self) -> impl Future<Output = Result<PendingFull, Error>> + Send;
 
-    /// Restores a route in the background with [`crate::replay_for_drill`], and compares the result with the member's own state.
+    /// Restores a route in the background with [`crate::replay_for_drill`], and compares the result with the
+    /// member's own state.
     fn drill(&self, archive: &Archive, route: Route) -> impl Future<Output = Result<(), Error>>;
 
     /// Reports that a full backup or a pruning run is complete.
@@ -136,21 +146,23 @@ pub trait Source: Send + Sync {
 pub struct DataOrigin {
     /// The state that the member was restored from.
     pub parent: Option<Parent>,
-    /// Whether the member was restored, even from a snapshot file, which names no parent. A promotion does not count.
+    /// Whether the member was restored, even from a snapshot file, which names no parent. A promotion does
+    /// not count.
     pub is_restored: bool,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,
     /// The index of the entry at which a planned promotion has created this cluster.
     pub handover: Option<u64>,
-    /// True unless an operator has chosen the initial state, by a restore, a promotion, a forced start or `--allow-empty-start`.
+    /// True unless an operator has chosen the initial state, by a restore, a promotion, a forced start or
+    /// `--allow-empty-start`.
     pub is_unchosen: bool,
 }
 
 /// The most entries that a fingerprint searches backwards for a request.
 const LOOK_BACK: u64 = 256;
 
-/// Reads this member's log, or that of another member if this one begins later. It waits for entries that a quorum has committed
-/// before this member's disk has them, so it returns at least one entry.
+/// Reads this member's log, or that of another member if this one begins later. It waits for entries that a
+/// quorum has committed before this member's disk has them, so it returns at least one entry.
 pub(crate) async fn read_log(
     source: &impl Source,
     (after, upto): (u64, u64),
@@ -183,8 +195,9 @@ pub(crate) fn is_request(entry: &Entry) -> bool {
 
 /// Identifies the log up to an applied entry; none if the log no longer has what that needs.
 ///
-/// Index and term identify an entry only within one timeline: every new cluster has an empty entry 2 of term 2. Requests carry a
-/// random id, though. So this hashes the entries from the last request on, and equal fingerprints mean a common past.
+/// Index and term identify an entry only within one timeline: every new cluster has an empty entry 2 of
+/// term 2. Requests carry a random id, though. So this hashes the entries from the last request on, and equal
+/// fingerprints mean a common past.
 pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Option<String>, Error> {
     let mut bytes = Vec::new();
     for index in (1..=index).rev().take(LOOK_BACK as usize) {

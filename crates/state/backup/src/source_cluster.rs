@@ -1,6 +1,10 @@
 //! Detects that the source cluster, from whose backups this cluster was restored, is running too.
 //!
-//! A restore with other members gives another cluster ID, so the two clusters neither connect nor conflict in one folder. Only the restored cluster checks, by polling for new manifests of the source cluster at its own `--backup-url`. So a test restore or a staging copy raises no problem in the source cluster, and a copy with a URL of its own finds nothing. The check compares no clocks, and works without permission to write.
+//! A restore with other members gives another cluster ID, so the two clusters neither connect nor conflict in
+//! one folder. Only the restored cluster checks, by polling for new manifests of the source cluster at its
+//! own `--backup-url`. So a test restore or a staging copy raises no problem in the source cluster, and a
+//! copy with a URL of its own finds nothing. The check compares no clocks, and works without permission to
+//! write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,12 +101,14 @@ struct Ancestor {
     signs_of_life: BTreeSet<String>,
     /// When a poll last found a new sign of life.
     written_at: Option<Duration>,
-    /// The cluster to report while it writes. `None` if its last leader has recorded its stop, or an operator has retired its timeline.
+    /// The cluster to report while it writes. `None` if its last leader has recorded its stop, or an operator
+    /// has retired its timeline.
     open: Option<SourceCluster>,
 }
 
 impl Ancestor {
-    /// Finds the clusters from which this one descends by restores. This cluster was restored from the timeline `parent`.
+    /// Finds the clusters from which this one descends by restores. This cluster was restored from the
+    /// timeline `parent`.
     async fn all(own: &Archive, parent: Id) -> Result<Vec<Ancestor>, Error> {
         let clusters = Catalog::of_all(own).await?;
         let ids = Relatives::of(&clusters).ancestors(own.cluster, parent);

@@ -1,9 +1,13 @@
 //! Saves the entries that a stopping member has applied beyond the newest manifest.
 //!
-//! A write is acknowledged only by a member that has applied it, and applied entries are committed. So no write is missing once each
-//! member has saved what it has applied, in whichever order they stop, and whether or not there is a leader.
+//! A write is acknowledged only by a member that has applied it, and applied entries are committed. So no
+//! write is missing once each member has saved what it has applied, in whichever order they stop, and whether
+//! or not there is a leader.
 //!
-//! Only a leader may publish a manifest, since manifests of two concurrent writers look like two clusters. So a member uploads a *tail*: increments, and then a note that lists them. A reader adds the tail to a timeline as long as it reaches beyond that timeline's manifests. Tails need no order among themselves, and the next increment of a leader makes them unnecessary.
+//! Only a leader may publish a manifest, since manifests of two concurrent writers look like two clusters. So
+//! a member uploads a *tail*: increments, and then a note that lists them. A reader adds the tail to a
+//! timeline as long as it reaches beyond that timeline's manifests. Tails need no order among themselves, and
+//! the next increment of a leader makes them unnecessary.
 //!
 //! ```text
 //! CLUSTER/log/FIRST-LAST-TERM-UNIQUE-TIMELINE.tail
@@ -60,7 +64,8 @@ impl TailNoteName {
 }
 
 impl Tail {
-    /// Reads the note `file`. Returns `None` if it is missing or damaged, and its increments then count as lacking their manifest.
+    /// Reads the note `file`. Returns `None` if it is missing or damaged, and its increments then count as
+    /// lacking their manifest.
     pub(crate) async fn read(archive: &Archive, file: &str) -> Result<Option<Tail>, Error> {
         let bytes = match archive.objects.get(&format!("{PUBLISHED}/{file}")).await {
             Err(error) if error.is_missing() => return Ok(None),
@@ -71,7 +76,9 @@ impl Tail {
         Ok(tail.map(|tail| Tail { file: file.to_owned(), ..tail }))
     }
 
-    /// Whether this tail has entries after the manifests of `timeline`, and belongs to the same log. A leader may have published more since the tail was begun. If that leader belongs to a copy of the cluster, its last entry has another term than the tail has at that index.
+    /// Whether this tail has entries after the manifests of `timeline`, and belongs to the same log. A leader
+    /// may have published more since the tail was begun. If that leader belongs to a copy of the cluster, its
+    /// last entry has another term than the tail has at that index.
     pub(crate) fn continues(&self, timeline: &Timeline) -> bool {
         let Some((note, base)) = TailNoteName::parse(&self.file).zip(ManifestName::parse(&self.after)) else {
             return false;
@@ -87,10 +94,11 @@ impl Tail {
     }
 }
 
-/// Makes sure that the backups have the entries up to `applied`. `names` are the manifests to consider, each writer's in order. `saved` is set to the last state that the backups are found to have.
+/// Makes sure that the backups have the entries up to `applied`. `names` are the manifests to consider, each
+/// writer's in order. `saved` is set to the last state that the backups are found to have.
 ///
-/// A copy of the cluster may write to the same folder, with the same indexes and higher revisions. So a manifest counts only if its
-/// entries are those of this member's log.
+/// A copy of the cluster may write to the same folder, with the same indexes and higher revisions. So a
+/// manifest counts only if its entries are those of this member's log.
 pub(crate) async fn save(
     source: &impl Source,
     archive: &Archive,
@@ -98,7 +106,8 @@ pub(crate) async fn save(
     applied: Moment,
     saved: &mut Option<Moment>,
 ) -> Result<(), Error> {
-    // The candidates are each writer's last manifest that does not begin after this member's state. A follower may be behind the backups.
+    // The candidates are each writer's last manifest that does not begin after this member's state. A
+    // follower may be behind the backups.
     let of_writers = names.chunk_by(|one, other| one.writer == other.writer);
     let mut candidates =
         Vec::from_iter(of_writers.filter_map(|own| own.iter().rfind(|name| name.full <= applied.index)));
@@ -132,7 +141,8 @@ pub(crate) async fn save(
     }))
 }
 
-/// Whether a manifest has this member's log up to `applied`. A common request proves a common past: see [`fingerprint`].
+/// Whether a manifest has this member's log up to `applied`. A common request proves a common past: see
+/// [`fingerprint`].
 async fn has_own_entries(
     source: &impl Source,
     archive: &Archive,
@@ -178,7 +188,8 @@ async fn write(
         terms.extend(entries.iter().map(|entry| (entry.index.0, entry.term.0)));
         terms.dedup_by_key(|(_, term)| *term);
     }
-    // Date the tail by the last time at which its state was known to be current, not by the present time. A member without a quorum may stop long after its cluster has, and even after a restore.
+    // Date the tail by the last time at which its state was known to be current, not by the present time. A
+    // member without a quorum may stop long after its cluster has, and even after a restore.
     let noted = source.moments().between(base.index, applied.index).last().map(|noted| noted.time);
     let current =
         source.moments().spans(applied.index, applied.index).into_iter().filter(|span| !span.is_inferred);

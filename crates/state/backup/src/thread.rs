@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 
-/// Runs `work` on a thread that may block, with the stack that the replay of nested transactions needs. A caller that drops the future
-/// does not wait for it.
+/// Runs `work` on a thread that may block, with the stack that the replay of nested transactions needs. A
+/// caller that drops the future does not wait for it.
 ///
 /// # Errors
 /// `work` has failed, or its thread could not start or has panicked.

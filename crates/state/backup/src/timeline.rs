@@ -1,7 +1,7 @@
 //! One timeline of a cluster: manifests whose entries all belong to one log, and the routes through them.
 //!
-//! Increments of different leaders may overlap. They have the same entries at the same indexes, so any sequence without a gap
-//! leads to the same state.
+//! Increments of different leaders may overlap. They have the same entries at the same indexes, so any
+//! sequence without a gap leads to the same state.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,8 @@ pub struct Timeline {
 pub enum Target {
     /// The state after this entry.
     Entry(u64),
-    /// The last state with this revision that its route reaches. Changes of users and compactions raise no revision.
+    /// The last state with this revision that its route reaches. Changes of users and compactions raise no
+    /// revision.
     Revision(i64),
 }
 
@@ -137,7 +138,8 @@ impl Timeline {
         self.tails.iter().flat_map(|tail| &tail.log)
     }
 
-    /// Returns a copy of `manifest`. If that manifest reaches furthest in the timeline, the increments of the longest tail are appended.
+    /// Returns a copy of `manifest`. If that manifest reaches furthest in the timeline, the increments of the
+    /// longest tail are appended.
     pub(crate) fn with_tail(&self, manifest: &Manifest) -> Manifest {
         let mut whole = manifest.clone();
         let end = manifest.end().index;
@@ -160,7 +162,9 @@ impl Timeline {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
 
-    /// The shortest route to `target`, if there is one. A route to a revision passes all states of that revision, unless a gap divides them. The replay then finds the same changes regardless of when the full backups were made.
+    /// The shortest route to `target`, if there is one. A route to a revision passes all states of that
+    /// revision, unless a gap divides them. The replay then finds the same changes regardless of when the
+    /// full backups were made.
     pub(crate) fn route(&self, target: Target, defects: &Defects) -> Option<Route> {
         let has_target = |(from, to): &(Moment, Moment)| match target {
             Target::Entry(index) => (from.index..=to.index).contains(&index),
@@ -184,7 +188,8 @@ impl Timeline {
         Some(route)
     }
 
-    /// Whether the entry after `state` is known to have raised the revision. That follows from a later listed state whose revision has grown by as much as its index.
+    /// Whether the entry after `state` is known to have raised the revision. That follows from a later listed
+    /// state whose revision has grown by as much as its index.
     pub(crate) fn is_raised_after(&self, state: Moment) -> bool {
         let fulls = self.manifests().map(|manifest| manifest.full.moment());
         let mut known = self.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls);
@@ -221,7 +226,8 @@ impl Timeline {
     }
 }
 
-/// The increments that continue the log after entry `index` without a gap. `parts` is sorted by the first entry.
+/// The increments that continue the log after entry `index` without a gap. `parts` is sorted by the first
+/// entry.
 pub(crate) fn following<'a>(mut parts: &[&'a Part], mut index: u64) -> impl Iterator<Item = &'a Part> {
     std::iter::from_fn(move || {
         let (candidates, later) = parts.split_at(parts.partition_point(|part| part.first <= index + 1));

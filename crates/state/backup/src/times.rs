@@ -1,6 +1,9 @@
-//! Finds the state that was current at a given time, in the spans that leaders have stored with their increments. Also computes a timeline's uptime.
+//! Finds the state that was current at a given time, in the spans that leaders have stored with their
+//! increments. Also computes a timeline's uptime.
 //!
-//! Each span is independent evidence: one member saw one state during these seconds. So a missing increment makes times unknown, but cannot shift other times. An *inferred* span was not observed, and is used only if no observed one matches. `ClockHistory` decides which times a wrong clock has made unreliable.
+//! Each span is independent evidence: one member saw one state during these seconds. So a missing increment
+//! makes times unknown, but cannot shift other times. An *inferred* span was not observed, and is used only
+//! if no observed one matches. `ClockHistory` decides which times a wrong clock has made unreliable.
 
 use std::cell::OnceCell;
 
@@ -74,14 +77,16 @@ pub(crate) fn periods(timeline: &Timeline) -> Vec<Period> {
 }
 
 impl Timeline {
-    /// The intervals within a restorable [range](Timeline::ranges) in which a state can be selected by revision, but not by time. Each is given by its first and last second.
+    /// The intervals within a restorable [range](Timeline::ranges) in which a state can be selected by
+    /// revision, but not by time. Each is given by its first and last second.
     pub fn unknown_times(&self, (from, to): (Moment, Moment)) -> Vec<(i64, i64)> {
         let begin = legacy::last_time(self).map_or(from.time, |time| time.max(from.time));
         ClockHistory::new(periods(self), unix_time()).unknown(begin, to.time)
     }
 }
 
-/// For how long the cluster of a timeline is known to have run. Neither downtime nor a jump of the clock is part of it.
+/// For how long the cluster of a timeline is known to have run. Neither downtime nor a jump of the clock is
+/// part of it.
 pub(crate) struct Uptime<'a> {
     timeline: &'a Timeline,
     /// The highest uptime that any manifest records.
@@ -114,7 +119,8 @@ impl Uptime<'_> {
     }
 }
 
-/// Returns the state of the span that contains `time`, if there is one. Fails if a wrong clock has given that time to two revisions.
+/// Returns the state of the span that contains `time`, if there is one. Fails if a wrong clock has given that
+/// time to two revisions.
 fn choose(
     spans: &[Span],
     parts: &[&Part],
@@ -124,7 +130,8 @@ fn choose(
     let observed = || spans.iter().filter(|span| !span.is_inferred);
     let matching = || observed().filter(|span| span.contains(time));
     if let Some(first) = matching().min_by_key(|span| span.index) {
-        // Around a change of leader, two members have recorded the same entries at slightly different times. Only a larger difference is a conflict.
+        // Around a change of leader, two members have recorded the same entries at slightly different times.
+        // Only a larger difference is a conflict.
         let is_other = |span: &&Span| {
             span.revision != first.revision
                 && (time - span.from > RESOLUTION || first.until - time > RESOLUTION)
@@ -157,7 +164,8 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
         return "that time is before the first backup".to_owned();
     }
     if time > last.time {
-        // The advice names a fixed revision, because the newest state may include the operator's mistake a few seconds from now.
+        // The advice names a fixed revision, because the newest state may include the operator's mistake a
+        // few seconds from now.
         return format!(
             "the backups end at {}; for their newest state, give revision {} instead of the time (for a \
              restore, also add --index {})",

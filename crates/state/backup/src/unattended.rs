@@ -1,8 +1,10 @@
-//! Chooses the state for `--restore-if-empty`. No operator checks the result before clients use it, so such an *unattended* restore has three properties:
+//! Chooses the state for `--restore-if-empty`. No operator checks the result before clients use it, so such
+//! an *unattended* restore has three properties:
 //!
-//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no machine sees backups
-//!    that are not retired.
-//! 2. **It never makes a second cluster** beside one that responds, or that this machine has seen running on other machines.
+//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no
+//!    machine sees backups that are not retired.
+//! 2. **It never makes a second cluster** beside one that responds, or that this machine has seen running on
+//!    other machines.
 //! 3. **No crash makes it wait without end.** What a dead leader has not published is left out.
 //!
 //! `tests/losses.rs` checks them.
@@ -33,10 +35,12 @@ pub trait EmptyMachine {
     /// The ID and the members of the cluster that responds at a peer URL.
     fn cluster_at(&self, url: &str) -> impl Future<Output = Option<(u64, Vec<Member>)>>;
 
-    /// Queries the other machines of `--join`. Returns the reason if one does not confirm that there are no backups.
+    /// Queries the other machines of `--join`. Returns the reason if one does not confirm that there are no
+    /// backups.
     fn objection(&self) -> impl Future<Output = Option<String>>;
 
-    /// Places a *hold*: records durably, with the reason, that this machine restores nothing from this store until an operator decides.
+    /// Places a *hold*: records durably, with the reason, that this machine restores nothing from this store
+    /// until an operator decides.
     fn hold(&self, reason: &str) -> Result<(), Error>;
 
     /// Fails if this machine has a hold.
@@ -102,7 +106,8 @@ impl Store {
         Ok(false)
     }
 
-    /// Why an unattended restore would not continue the timeline `own` of `cluster`, if all its disks were lost now.
+    /// Why an unattended restore would not continue the timeline `own` of `cluster`, if all its disks were
+    /// lost now.
     ///
     /// # Errors
     /// The bucket failed.
@@ -194,7 +199,8 @@ impl Store {
         }))
     }
 
-    /// Fails if a cluster responds to a request for a sign of life (see `liveness`). A cluster ID is skipped if a restore has replaced it, and even an idle leader would have written since.
+    /// Fails if a cluster responds to a request for a sign of life (see `liveness`). A cluster ID is skipped
+    /// if a restore has replaced it, and even an idle leader would have written since.
     async fn check_stopped(
         &self,
         all: &[(Archive, Catalog)],
@@ -238,7 +244,9 @@ impl Store {
     }
 }
 
-/// Whether the cluster has published a manifest. Fails if the folder has backup files, but neither a manifest nor the note that a first timeline has begun: pruning removes that note only after the first manifest, so the manifests must have been lost.
+/// Whether the cluster has published a manifest. Fails if the folder has backup files, but neither a manifest
+/// nor the note that a first timeline has begun: pruning removes that note only after the first manifest, so
+/// the manifests must have been lost.
 async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Error> {
     let is_beginning = catalog.markers.keys().any(|file| matches!(parse_beginning(file), Some((_, ""))));
     let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
@@ -258,7 +266,8 @@ fn is_replaced((archive, catalog): &(Archive, Catalog), relatives: &Relatives) -
         && relatives.successor(archive.cluster).is_some_and(|new| new != archive.cluster)
 }
 
-/// Fails if a member responds at its peer URL. That also finds a cluster without a leader, and one that cannot reach the store.
+/// Fails if a member responds at its peer URL. That also finds a cluster without a leader, and one that
+/// cannot reach the store.
 async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -> Result<(), Error> {
     let relatives = Relatives::of(all);
     for (archive, catalog) in
@@ -294,7 +303,9 @@ async fn check_unwritten(
 
 /// Returns the error that a cluster is running, for which `sign` is the evidence.
 ///
-/// If the cluster runs on other machines, this also places a hold, since a later silence may only be a restart of that cluster. If this machine replaces one of its members, a later silence means that the cluster is gone.
+/// If the cluster runs on other machines, this also places a hold, since a later silence may only be a
+/// restart of that cluster. If this machine replaces one of its members, a later silence means that the
+/// cluster is gone.
 fn refuse(
     archive: &Archive,
     members: &[Member],

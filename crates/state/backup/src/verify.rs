@@ -26,8 +26,10 @@ pub struct Verified {
     pub problems: Vec<String>,
 }
 
-/// Restores full backups with all their increments, and compares each full backup with the state that the previous one and the
-/// log between them lead to. Restores the newest two backups of the latest timelines, or `all` backups of all timelines. For the other backups that the retention keeps, only the existence of their objects is checked.
+/// Restores full backups with all their increments, and compares each full backup with the state that the
+/// previous one and the log between them lead to. Restores the newest two backups of the latest timelines, or
+/// `all` backups of all timelines. For the other backups that the retention keeps, only the existence of
+/// their objects is checked.
 ///
 /// # Errors
 /// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
@@ -112,7 +114,9 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Checks against the listing those backups that the retention keeps and that are not in `restored`. Returns their number, and a message for each one that lacks an object. Expired backups are skipped, since a bucket's lifecycle rule may have removed them.
+/// Checks against the listing those backups that the retention keeps and that are not in `restored`. Returns
+/// their number, and a message for each one that lacks an object. Expired backups are skipped, since a
+/// bucket's lifecycle rule may have removed them.
 fn list_others(
     catalog: &Catalog,
     only: Option<Id>,
@@ -142,7 +146,8 @@ fn list_others(
     (kept.len(), losses)
 }
 
-/// Restores one manifest, whose full backup must have the hash `expected`. Returns the hash that the next one must have.
+/// Restores one manifest, whose full backup must have the hash `expected`. Returns the hash that the next one
+/// must have.
 async fn check(
     archive: &Archive,
     (manifest, next): (&Manifest, Option<&Manifest>),

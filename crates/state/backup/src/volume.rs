@@ -1,4 +1,5 @@
-//! Finds the file system that a directory is on, in Linux's table of mounts. `location` uses this to distinguish an unmounted share from an emptied one.
+//! Finds the file system that a directory is on, in Linux's table of mounts. `location` uses this to
+//! distinguish an unmounted share from an emptied one.
 
 use std::path::{Path, PathBuf};
 
@@ -6,16 +7,19 @@ use apply::backups::Volume;
 
 use crate::manifest::digest;
 
-/// The file system of `dir`, which must be a path without symbolic links. `None` on a system without `/proc/self/mountinfo`.
+/// The file system of `dir`, which must be a path without symbolic links. `None` on a system without
+/// `/proc/self/mountinfo`.
 pub(crate) fn of(dir: &Path) -> Option<Volume> {
     in_table(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), dir)
 }
 
-/// Finds the file system of `dir` in the text of the mount table. The resulting ID is the same on all machines that mount a share under the same name, and differs from the ID of the bare mount point.
+/// Finds the file system of `dir` in the text of the mount table. The resulting ID is the same on all
+/// machines that mount a share under the same name, and differs from the ID of the bare mount point.
 fn in_table(table: &str, dir: &Path) -> Option<Volume> {
     let mounts = Vec::from_iter(table.lines().filter_map(Mount::parse));
     let above = || mounts.iter().filter(|mount| dir.starts_with(&mount.point));
-    // A path is resolved from the root. Each step enters the mount that is nearest to the root within the present one.
+    // A path is resolved from the root. Each step enters the mount that is nearest to the root within the
+    // present one.
     let mut found = above().min_by_key(|mount| mount.depth())?;
     while let Some(inner) = above()
         .filter(|mount| mount.parent == found.id && mount.id != found.id)

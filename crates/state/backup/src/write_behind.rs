@@ -17,7 +17,8 @@ const SEARCH_STEPS: usize = 64;
 pub(crate) struct WriteBehind(Option<JoinHandle<Result<(), Error>>>);
 
 impl WriteBehind {
-    /// Flushes the closed batches of the write buffer, and then removes up to twice as many compacted rows as were flushed. So the store does not grow while compacted rows remain.
+    /// Flushes the closed batches of the write buffer, and then removes up to twice as many compacted rows as
+    /// were flushed. So the store does not grow while compacted rows remain.
     pub(crate) fn start(backend: Backend, store: Store) -> Result<WriteBehind, Error> {
         let write = move || {
             let mut rows = 2 * backend.flush_all().map_err(Error::local)?.rows;
@@ -48,7 +49,8 @@ impl WriteBehind {
 
 impl Drop for WriteBehind {
     fn drop(&mut self) {
-        // The handle is dropped without `wait` only if the replay has already failed, so the thread's result is not needed.
+        // The handle is dropped without `wait` only if the replay has already failed, so the thread's result
+        // is not needed.
         let _ = self.0.take().map(JoinHandle::join);
     }
 }

@@ -1,11 +1,14 @@
-//! The backup writer's main loop, which decides when a leader writes what. Every member runs the loop, which is idle while another member leads.
+//! The backup writer's main loop, which decides when a leader writes what. Every member runs the loop, which
+//! is idle while another member leads.
 //!
-//! The leader works in *rounds*. A round checks the folder (`location`, `folder_checks`), confirms the leadership, uploads the new entries, and publishes a
-//! manifest. If nothing has changed, it publishes only every five minutes, or when another writer appears: the manifest then proves
-//! that the last state is still current, and that the timeline is still alive. Full backups are uploaded between and beside rounds,
-//! so a slow or failing one delays no increment.
+//! The leader works in *rounds*. A round checks the folder (`location`, `folder_checks`), confirms the
+//! leadership, uploads the new entries, and publishes a manifest. If nothing has changed, it publishes only
+//! every five minutes, or when another writer appears: the manifest then proves that the last state is still
+//! current, and that the timeline is still alive. Full backups are uploaded between and beside rounds, so a
+//! slow or failing one delays no increment.
 //!
-//! The checks of the folder differ in cost. A *poll* lists the newest markers, a *scan* reads all manifests, and an *audit* also lists the objects.
+//! The checks of the folder differ in cost. A *poll* lists the newest markers, a *scan* reads all manifests,
+//! and an *audit* also lists the objects.
 
 mod record;
 mod stop;
@@ -40,7 +43,8 @@ use crate::session::Session;
 use crate::source::{Source, fingerprint};
 use crate::source_cluster;
 
-/// Fewer bytes than this many increments of [`Plan::increment_bytes`] are replayed within seconds, and cause no extra full backup.
+/// Fewer bytes than this many increments of [`Plan::increment_bytes`] are replayed within seconds, and cause
+/// no extra full backup.
 const SHORT_REPLAY: u64 = 8;
 
 /// When backups are written, and which are kept.
@@ -52,7 +56,8 @@ pub struct Plan {
     pub increments: Duration,
     /// The bytes of new entries after which an increment is written earlier.
     pub increment_bytes: usize,
-    /// Which backups are kept. If this is `None`, a leader inherits the cluster's retention: see `protection`.
+    /// Which backups are kept. If this is `None`, a leader inherits the cluster's retention: see
+    /// `protection`.
     pub retention: Option<Retention>,
     /// When restore drills are due.
     pub drills: Option<Schedule>,
@@ -72,7 +77,8 @@ const PROGRESS: Duration = Duration::from_secs(2);
 /// The longest backoff after failures.
 pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
-/// Writes backups while the member leads, until [`Control::finish`]. Returns the member's last writes that could not be saved, if there are any.
+/// Writes backups while the member leads, until [`Control::finish`]. Returns the member's last writes that
+/// could not be saved, if there are any.
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) -> Option<Unsaved> {
     let is_forced = source.beginning().is_forced;
     let archive = &archive.guarded(Some(Guard(source.cluster())));
@@ -132,7 +138,8 @@ impl Failures {
                 *self = Failures::default();
             }
             Err(error) => {
-                // Only the first failure is logged. The metrics and `/readyz?verbose` report the problem for as long as it lasts.
+                // Only the first failure is logged. The metrics and `/readyz?verbose` report the problem for
+                // as long as it lasts.
                 if self.failures == 0 {
                     tracing::warn!(%error, "cannot write a backup; retrying with backoff");
                 }
@@ -181,7 +188,8 @@ struct Writer<'a, S> {
     /// Whether the first session of this process has to begin a new timeline.
     is_forced: bool,
     term_state: TermState,
-    /// The state of the last term in which this member has published a manifest, and when it lost that leadership.
+    /// The state of the last term in which this member has published a manifest, and when it lost that
+    /// leadership.
     ended: Option<(TermState, Duration)>,
     /// The last state that this process has seen in the backups.
     saved: Option<Moment>,
@@ -289,7 +297,8 @@ impl<S: Source> Writer<'_, S> {
             _ => {}
         }
         if self.source.leading_term() == self.term_state.term {
-            // The backoff is limited to one interval, since readers treat a leader that misses a round as stopped.
+            // The backoff is limited to one interval, since readers treat a leader that misses a round as
+            // stopped.
             self.term_state.rounds.record(&result, self.source.elapsed(), Plan::INCREMENTS.0);
             self.prune_after_failures(self.term_state.rounds.failures);
         }
@@ -304,7 +313,8 @@ impl<S: Source> Writer<'_, S> {
         result
     }
 
-    /// Stops reporting the backups as restorable, because their location is away or was emptied. They are checked and published again if they return.
+    /// Stops reporting the backups as restorable, because their location is away or was emptied. They are
+    /// checked and published again if they return.
     fn withdraw_backups(&mut self) {
         self.term_state.may_write = false;
         self.term_state.checks.audit_due = Duration::ZERO;
@@ -324,7 +334,8 @@ impl<S: Source> Writer<'_, S> {
     async fn try_round(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         self.term_state.pruning.set_folder_checked(false);
-        // A directory's location marker is checked in every round. A bucket loses its marker only together with its backups, which causes a scan, so there it is checked only before a scan.
+        // A directory's location marker is checked in every round. A bucket loses its marker only together
+        // with its backups, which causes a scan, so there it is checked only before a scan.
         let is_directory = archive.objects.is_directory();
         if is_directory {
             self.locate().await?;
@@ -358,7 +369,8 @@ impl<S: Source> Writer<'_, S> {
         }
         self.write_increments().await?;
         if is_first && !is_flush && self.manifest().is_some_and(Manifest::is_sealed) {
-            // Publish again, as a segment. If this cluster is a copy, the source cluster's polls would miss the whole manifest, whose name sorts too early.
+            // Publish again, as a segment. If this cluster is a copy, the source cluster's polls would miss
+            // the whole manifest, whose name sorts too early.
             self.publish().await?;
         }
         if let Some(session) = self.term_state.session.as_mut().filter(|session| session.uploaded.is_some()) {
@@ -398,7 +410,8 @@ impl<S: Source> Writer<'_, S> {
         if !is_requested && !checks.is_due(now) && (!is_routine || checks.is_poll_due(now)) {
             checks.poll(self.archive, session.writer, own, now).await?;
         }
-        // Also check before a new full backup is published, since afterwards only an audit checks the previous one.
+        // Also check before a new full backup is published, since afterwards only an audit checks the
+        // previous one.
         if (checks.is_poll_due(now) || session.uploaded.is_some()) && now < checks.audit_due {
             let newest = session.manifest.as_ref().zip(session.published_whole.as_deref());
             checks.spot_check(self.archive, newest, now).await?;
@@ -419,7 +432,8 @@ impl<S: Source> Writer<'_, S> {
         self.term_state.full_at = regular.or(session.manifest.as_ref()).map_or(0, |one| one.full.time);
         let status = &mut self.control.state.lock().status;
         status.drilled = session.manifest.as_ref().and_then(|manifest| manifest.drilled);
-        // An earlier leader's failed drill is reported only if drills are on, since otherwise no later drill could clear it.
+        // An earlier leader's failed drill is reported only if drills are on, since otherwise no later drill
+        // could clear it.
         if let Some(error) = session.drill_error.as_ref().filter(|_| self.plan.drills.is_some()) {
             status.drill_error = Some(error.clone());
             status.drill_failures = status.drill_failures.max(1);
@@ -489,7 +503,8 @@ impl<S: Source> Writer<'_, S> {
         let before = session.published.clone();
         let published = session.publish(self.source, self.archive, &self.control.status()).await;
         if self.source.elapsed() > self.term_state.confirmed_at + SCAN_PERIOD / 2 {
-            // The leadership was confirmed long ago, so a new leader may no longer scan for this manifest. Until that leader has read it, the manifest looks like a competing cluster's.
+            // The leadership was confirmed long ago, so a new leader may no longer scan for this manifest.
+            // Until that leader has read it, the manifest looks like a competing cluster's.
             self.archive
                 .request_recheck(&format!("{}-{}", session.writer, self.term_state.confirmed_at.as_secs()))
                 .await;
@@ -522,7 +537,8 @@ impl<S: Source> Writer<'_, S> {
             if !reported.as_mut().is_some_and(|reported| Arc::make_mut(reported).continue_with(&published)) {
                 *reported = session.manifest.as_ref().filter(|_| is_readable).cloned().map(Arc::new);
             }
-            // Cache the manifest, so that the next scan need not download it. While deletions fail, that scan may be weeks away, so nothing is cached.
+            // Cache the manifest, so that the next scan need not download it. While deletions fail, that scan
+            // may be weeks away, so nothing is cached.
             if self.term_state.pruning.can_delete() {
                 self.term_state.cache.extend(session.published.clone().zip(Some(Arc::new(published))));
             }
@@ -530,7 +546,8 @@ impl<S: Source> Writer<'_, S> {
         Ok(())
     }
 
-    /// Lists the timeline's objects, and updates the restorable ranges and the gaps. Abandons the manifest if one of its objects is lost or known to be damaged, so that a full backup is written at once.
+    /// Lists the timeline's objects, and updates the restorable ranges and the gaps. Abandons the manifest if
+    /// one of its objects is lost or known to be damaged, so that a full backup is written at once.
     async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         let own = self.term_state.session.as_ref().map(|session| session.timeline);
         let own = catalog.timelines().into_iter().rfind(|one| Some(one.id) == own);
@@ -623,9 +640,11 @@ impl<S: Source> Writer<'_, S> {
         has_changed.then_some(Urgency::Scheduled)
     }
 
-    /// Whether a restore would replay more bytes of increments than the last full backup has, which takes several times as long as reading that backup.
+    /// Whether a restore would replay more bytes of increments than the last full backup has, which takes
+    /// several times as long as reading that backup.
     ///
-    /// An extra full backup then shortens the restore. The increments after each extra backup are at least as large as it, except after the last one before a regular backup, so the uploads at most double.
+    /// An extra full backup then shortens the restore. The increments after each extra backup are at least as
+    /// large as it, except after the last one before a regular backup, so the uploads at most double.
     fn is_replay_long(&self) -> bool {
         let least = SHORT_REPLAY.saturating_mul(self.plan.increment_bytes as u64);
         self.manifest().is_some_and(|manifest| manifest.has_outgrown_full(least))
@@ -725,7 +744,8 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    /// Makes pruning due after repeated write failures, since the folder may be full. During a conflict it does not, because the backups may be the other cluster's.
+    /// Makes pruning due after repeated write failures, since the folder may be full. During a conflict it
+    /// does not, because the backups may be the other cluster's.
     fn prune_after_failures(&mut self, failures: u64) {
         if self.control.state.lock().status.conflicts.is_empty() {
             self.term_state.pruning.writes_failed(failures);

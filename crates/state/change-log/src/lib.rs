@@ -1,8 +1,14 @@
-//! Builds the entries of `cairn log`: one summary for each revision that changed a range of keys. They are unrelated to the entries of the Raft log.
+//! Builds the entries of `cairn log`: one summary for each revision that changed a range of keys. They are
+//! unrelated to the entries of the Raft log.
 //!
-//! A member builds them from its history, and `cairn log --backup-url` from a store into which it has replayed the backups. Both use this code, so they list the same entries with the same checksums. Times and authors are not in a store, so the callers add them.
+//! A member builds them from its history, and `cairn log --backup-url` from a store into which it has
+//! replayed the backups. Both use this code, so they list the same entries with the same checksums. Times and
+//! authors are not in a store, so the callers add them.
 //!
-//! The store has its rows in the order of revisions, so a [`page`] reads windows of them, backwards or forwards, until it has enough entries or has read 64 MiB of records. An entry has counts and the first few keys, so its size does not depend on that of the revision. It also has a *plan* checksum of the changes, with which `cairn undo` verifies that it reverses the revision that was shown.
+//! The store has its rows in the order of revisions, so a [`page`] reads windows of them, backwards or
+//! forwards, until it has enough entries or has read 64 MiB of records. An entry has counts and the first few
+//! keys, so its size does not depend on that of the revision. It also has a *plan* checksum of the changes,
+//! with which `cairn undo` verifies that it reverses the revision that was shown.
 //!
 //! [`undo`] builds the commands that reverse these entries and other changes.
 #![forbid(unsafe_code)]
@@ -59,7 +65,8 @@ impl Filter {
         (is_deletion || !self.deletions_only) && self.range.contains(key) && self.selection.contains(key)
     }
 
-    /// Builds the entry of one revision, from its changes in the filter's range. The revision before it must not be compacted.
+    /// Builds the entry of one revision, from its changes in the filter's range. The revision before it must
+    /// not be compacted.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -143,7 +150,8 @@ pub fn page(
     Ok(response)
 }
 
-/// The number of consecutive revisions without a change at the oldest or the newest end of a range. It is found by binary search, because a restore or a promotion skips billions of revisions.
+/// The number of consecutive revisions without a change at the oldest or the newest end of a range. It is
+/// found by binary search, because a restore or a promotion skips billions of revisions.
 fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Result<i64, ReadError> {
     let mut at_least = 0;
     let mut at_most = newest - oldest + 1;
@@ -202,7 +210,8 @@ impl Summary {
         old.map_or(0, |old| old.value.len() + MIN_COST)
     }
 
-    /// Completes the entry. The common prefix of several keys is shortened to the last `/` or `:`, unless it would then include keys before the requested range.
+    /// Completes the entry. The common prefix of several keys is shortened to the last `/` or `:`, unless it
+    /// would then include keys before the requested range.
     fn finish(self, range: &KeyRange) -> LogEntry {
         let Summary { mut entry, plan, .. } = self;
         if undo::key_count(&entry) > 1 {
@@ -215,14 +224,16 @@ impl Summary {
     }
 }
 
-/// The version that a change replaced. None if it cannot be read, as after a compaction; an undo cannot read it either then.
+/// The version that a change replaced. None if it cannot be read, as after a compaction; an undo cannot read
+/// it either then.
 fn previous(store: &Store, change: Change<'_>) -> Option<KeyValue> {
     let key = KeyRange::Key(Bytes::copy_from_slice(change.key));
     let found = store.range(&RangeQuery { revision: change.revision - 1, ..RangeQuery::new(key) }).ok()?;
     found.records.first().map(|record| record.decode())
 }
 
-/// The lease that a key has after a put, or had before a deletion. It serves to recognize locks, whose keys end with a hexadecimal lease ID, so the lookup is skipped for other deleted keys.
+/// The lease that a key has after a put, or had before a deletion. It serves to recognize locks, whose keys
+/// end with a hexadecimal lease ID, so the lookup is skipped for other deleted keys.
 fn lease_of(store: &Store, change: Change<'_>) -> i64 {
     if change.version > 0 || !change.key.last().is_some_and(u8::is_ascii_hexdigit) {
         return change.lease;

@@ -1,6 +1,7 @@
 //! Builds every `cairn undo` command that Cairn prints: in `log`, `undo`, `import` and the console.
 //!
-//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no [`Extent`] prints `--to` alone, which would reverse every later change.
+//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no
+//! [`Extent`] prints `--to` alone, which would reverse every later change.
 
 use api::cairnpb::LogEntry;
 use api::tenants::is_compaction_counter;
@@ -27,11 +28,12 @@ pub enum Extent {
         to: i64,
         /// The last revision that is undone.
         seen: i64,
-        /// The checksum of the changes, if it is known. `undo` compares it, so that the command cannot reverse other changes with the same revisions, as after a restore.
+        /// The checksum of the changes, if it is known. `undo` compares it, so that the command cannot
+        /// reverse other changes with the same revisions, as after a restore.
         plan: Option<u32>,
     },
-    /// The deletion of the selected container, which removed the container itself at this revision. Kubernetes deleted its
-    /// objects earlier, and `undo` finds the revision at which that began.
+    /// The deletion of the selected container, which removed the container itself at this revision.
+    /// Kubernetes deleted its objects earlier, and `undo` finds the revision at which that began.
     Deletion(i64),
     /// The last deletion of the selected container.
     LastDeletion,
@@ -73,7 +75,9 @@ impl Command {
         Command { keys, extent, flags: Vec::new(), is_confirmed: false }
     }
 
-    /// The command that undoes an entry of the log. `None` for the keys that `undo` never writes: locks, Kubernetes Leases and compaction counters. `is_root` decides whether a prefix is the `--etcd-prefix` of an API server.
+    /// The command that undoes an entry of the log. `None` for the keys that `undo` never writes: locks,
+    /// Kubernetes Leases and compaction counters. `is_root` decides whether a prefix is the `--etcd-prefix`
+    /// of an API server.
     pub fn of_entry(entry: &LogEntry, is_root: impl Fn(&[u8]) -> bool) -> Option<Command> {
         if let Some(container) = deleted_container(entry).filter(|container| is_root(&container.root)) {
             return Some(Command::new(Keys::Container(container), Extent::Deletion(entry.revision)));
@@ -92,9 +96,11 @@ impl Command {
         format!("{before} {connection}{after}")
     }
 
-    /// The parts of the command line before and after the flags for the connection. The second is empty or begins with a space.
+    /// The parts of the command line before and after the flags for the connection. The second is empty or
+    /// begins with a space.
     pub fn around_connection(&self) -> (String, String) {
-        // A shell argument cannot contain a NUL. A key that has one is cut before it, and is used as a prefix.
+        // A shell argument cannot contain a NUL. A key that has one is cut before it, and is used as a
+        // prefix.
         let argument = |key: &[u8]| key.split(|byte| *byte == 0).next().unwrap_or_default().to_vec();
         let mut flags = self.extent.flags();
         let prefix = match &self.keys {
@@ -128,7 +134,8 @@ impl Keys {
     }
 }
 
-/// The container whose key an entry deletes, if the entry does nothing else. The caller must still check that the container's root is an API server's `--etcd-prefix`.
+/// The container whose key an entry deletes, if the entry does nothing else. The caller must still check that
+/// the container's root is an API server's `--etcd-prefix`.
 pub fn deleted_container(entry: &LogEntry) -> Option<Container> {
     Container::at(&entry.prefix).filter(|_| (entry.deleted, key_count(entry)) == (1, 1))
 }

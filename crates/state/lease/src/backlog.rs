@@ -1,6 +1,9 @@
 //! Delays expiry while renewals wait for entries to be applied.
 //!
-//! A renewal is executed once all entries that were committed at its arrival are applied. While a long entry is applied, a lease whose deadline passes may have such a renewal waiting. So deadlines are compared with the *horizon* and not with the current time. The horizon is the time at which the oldest unapplied entry was committed. Expiry is thus late by at most the delay of applying, even if the backlog never clears.
+//! A renewal is executed once all entries that were committed at its arrival are applied. While a long entry
+//! is applied, a lease whose deadline passes may have such a renewal waiting. So deadlines are compared with
+//! the *horizon* and not with the current time. The horizon is the time at which the oldest unapplied entry
+//! was committed. Expiry is thus late by at most the delay of applying, even if the backlog never clears.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +16,8 @@ const MAX_TICKS: usize = 1_024;
 pub(crate) struct Backlog {
     /// The time and the commit index of each tick whose entries are not all applied.
     ticks: VecDeque<(Duration, u64)>,
-    /// The time of the oldest earlier tick with unapplied entries, as it was at the last tick and at the tick before that.
+    /// The time of the oldest earlier tick with unapplied entries, as it was at the last tick and at the tick
+    /// before that.
     oldest: [Option<Duration>; 2],
 }
 
@@ -32,7 +36,8 @@ impl Backlog {
         }
     }
 
-    /// The time up to which deadlines count as passed. It advances only one tick after the entries are applied, so that the renewals that waited for them are executed first.
+    /// The time up to which deadlines count as passed. It advances only one tick after the entries are
+    /// applied, so that the renewals that waited for them are executed first.
     pub(crate) fn horizon(&self, now: Duration) -> Duration {
         self.oldest.into_iter().flatten().fold(now, Duration::min)
     }

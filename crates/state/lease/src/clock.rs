@@ -4,7 +4,10 @@ use std::time::Duration;
 
 /// A clock that stops while the process is paused.
 ///
-/// A process can be stopped, its machine can be suspended or migrated, and the system's clock can jump. No client can renew a lease meanwhile, so that time must not expire a lease. The process proves that it runs by regular ticks: of the time between two ticks, at most `longest_gap` counts. The excess is never visible, not even to a read before the next tick.
+/// A process can be stopped, its machine can be suspended or migrated, and the system's clock can jump. No
+/// client can renew a lease meanwhile, so that time must not expire a lease. The process proves that it runs
+/// by regular ticks: of the time between two ticks, at most `longest_gap` counts. The excess is never
+/// visible, not even to a read before the next tick.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     longest_gap: Duration,
@@ -21,7 +24,8 @@ impl Clock {
         Clock { longest_gap, ticked: now, missed: Duration::ZERO, added: Duration::ZERO }
     }
 
-    /// Converts the caller's time `now` to this clock. If `now` was read before the last tick, as by a thread that was delayed in between, the result is the time of that tick.
+    /// Converts the caller's time `now` to this clock. If `now` was read before the last tick, as by a thread
+    /// that was delayed in between, the result is the time of that tick.
     pub(crate) fn read(&self, now: Duration) -> Duration {
         now.clamp(self.ticked, self.latest()).saturating_sub(self.missed).saturating_add(self.added)
     }

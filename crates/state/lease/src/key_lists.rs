@@ -1,6 +1,8 @@
 //! Consistent lists of a lease's keys, although the lessor is unlocked between their pages.
 //!
-//! The applying thread needs the lessor for every put with a lease, and a lease may have a million keys. So a list is read in pages, in byte order, and each list records the keys that are attached or detached meanwhile. These keys are checked again with the last page, so the list is exact at the time of that page.
+//! The applying thread needs the lessor for every put with a lease, and a lease may have a million keys. So a
+//! list is read in pages, in byte order, and each list records the keys that are attached or detached
+//! meanwhile. These keys are checked again with the last page, so the list is exact at the time of that page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +28,8 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// The tracker to use after a snapshot has replaced all leases. It drops the lists in progress, and keeps the counter so that their numbers are not reused.
+    /// The tracker to use after a snapshot has replaced all leases. It drops the lists in progress, and keeps
+    /// the counter so that their numbers are not reused.
     pub(crate) fn without_lists(&self) -> Self {
         Self { last: self.last, lists: BTreeMap::new() }
     }
@@ -55,7 +58,8 @@ impl Lessor {
         KeyList { lease, number, keys: Vec::new() }
     }
 
-    /// Reads up to `limit` more keys. Returns all keys, in byte order, once the list is complete; an empty list if the lease was revoked meanwhile.
+    /// Reads up to `limit` more keys. Returns all keys, in byte order, once the list is complete; an empty
+    /// list if the lease was revoked meanwhile.
     pub fn list_keys(&mut self, list: &mut KeyList, limit: usize) -> Option<Vec<Box<[u8]>>> {
         let page = self.keys_after(list.lease, list.keys.last().map(AsRef::as_ref), limit);
         let is_last = page.len() < limit;
@@ -93,7 +97,8 @@ mod tests {
         }
         let mut list = lessor.begin_key_list(lease);
         assert!(lessor.list_keys(&mut list, 3).is_none());
-        // A transaction attaches one key before the page that was read and one after it, and another has deleted a key.
+        // A transaction attaches one key before the page that was read and one after it, and another has
+        // deleted a key.
         lessor.attach(lease, b"a").unwrap();
         lessor.attach(lease, b"z").unwrap();
         lessor.detach(lease, b"c");

@@ -53,7 +53,8 @@ pub enum Error {
     TtlTooLarge,
     /// This member is not the primary, which measures time.
     NotPrimary,
-    /// The lease has expired and its revocation is not applied yet. Respond to the client only after the lease is removed or this member is no longer the primary.
+    /// The lease has expired and its revocation is not applied yet. Respond to the client only after the
+    /// lease is removed or this member is no longer the primary.
     Expired,
 }
 
@@ -88,7 +89,8 @@ pub(crate) struct Lease {
     pub(crate) clearings_sent: u32,
     /// Whether the checkpoint queue holds a slot for this lease.
     pub(crate) checkpoint_queued: bool,
-    /// When the next checkpoint is due. `pace` is the interval that led there, from the last renewal, checkpoint or promotion.
+    /// When the next checkpoint is due. `pace` is the interval that led there, from the last renewal,
+    /// checkpoint or promotion.
     pub(crate) next_checkpoint: Duration,
     pub(crate) pace: Duration,
     /// The attached keys in the order in which they are deleted and listed.

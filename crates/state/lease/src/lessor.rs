@@ -20,16 +20,21 @@ use crate::spread::DeadlineSpread;
 /// Maximum time to live in seconds, about 285 years: a deadline in nanoseconds must fit etcd's clock.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// The minimum time between two checkpoints of a lease. Checkpoints store whole seconds, so more would be useless.
+/// The minimum time between two checkpoints of a lease. Checkpoints store whole seconds, so more would be
+/// useless.
 const MIN_CHECKPOINT_PACE: Duration = Duration::from_secs(1);
 
-/// A long lease gets a checkpoint whenever this fraction (one hundredth) of its time to live has passed. That is the most that a leader change can add to it.
+/// A long lease gets a checkpoint whenever this fraction (one hundredth) of its time to live has passed. That
+/// is the most that a leader change can add to it.
 const CHECKPOINTS_PER_TTL: u32 = 100;
 
-/// In a new primary term, a long lease gets its first checkpoint after its time to live divided by this number. The interval then doubles eight times to reach the regular one, just as it does from a second to five minutes for shorter leases.
+/// In a new primary term, a long lease gets its first checkpoint after its time to live divided by this
+/// number. The interval then doubles eight times to reach the regular one, just as it does from a second to
+/// five minutes for shorter leases.
 const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
 
-/// In a new primary term, the early checkpoints begin in groups of this many leases, [`EARLY_PACE`] apart. Each term starts with different leases, so that all leases get checkpoints even if leaders keep crashing.
+/// In a new primary term, the early checkpoints begin in groups of this many leases, [`EARLY_PACE`] apart.
+/// Each term starts with different leases, so that all leases get checkpoints even if leaders keep crashing.
 const EARLY_LEASES: usize = 256;
 const EARLY_PACE: Duration = Duration::from_secs(10);
 
@@ -40,15 +45,16 @@ pub struct Config {
     /// Minimum time to live in seconds; shorter requests are raised to it. A lease must outlive an election,
     /// during which it cannot be renewed: see [`Config::min_ttl_for`].
     pub min_ttl: i64,
-    /// Maximum time between two checkpoints of a lease that is not renewed, or a hundredth of its time to live if that
-    /// is longer. `None` disables checkpoints.
+    /// Maximum time between two checkpoints of a lease that is not renewed, or a hundredth of its time to
+    /// live if that is longer. `None` disables checkpoints.
     pub checkpoint_interval: Option<Duration>,
     /// Time after which an expired lease that still exists is returned for revocation again.
     pub revoke_retry: Duration,
     /// Revocations per second that the cluster can handle. A new primary spreads the deadlines of its leases
     /// over time so that they need at most three quarters of it.
     pub revoke_rate: usize,
-    /// The most time that counts between two calls of [`Lessor::expired`] on a primary, which are due at every tick. If more has passed, the process was paused, and no client could renew its lease.
+    /// The most time that counts between two calls of [`Lessor::expired`] on a primary, which are due at
+    /// every tick. If more has passed, the process was paused, and no client could renew its lease.
     pub longest_gap: Duration,
 }
 
@@ -62,7 +68,8 @@ impl Config {
     /// The default options for an election timeout of `election_ticks` ticks.
     pub fn for_elections(election_ticks: u64, tick: Duration) -> Self {
         let min_ttl = Self::min_ttl_for(election_ticks, tick);
-        // Clients renew a lease after a third of its time to live. If a pause counts as a quarter at most, even the shortest lease survives a pause of the primary.
+        // Clients renew a lease after a third of its time to live. If a pause counts as a quarter at most,
+        // even the shortest lease survives a pause of the primary.
         let longest_gap = Duration::from_secs(u64::try_from(min_ttl).unwrap_or(0)) / 4;
         Config {
             min_ttl,
@@ -87,7 +94,9 @@ impl Default for Config {
 pub enum Renewal {
     /// The lease has its full time to live again, in seconds.
     Renewed(i64),
-    /// The log holds a checkpoint of the lease, by which the next primary would expire it too early, so the renewal must not be acknowledged yet. Propose a checkpoint with zero seconds, wait until it is applied, and renew again. This primary does not expire the lease meanwhile.
+    /// The log holds a checkpoint of the lease, by which the next primary would expire it too early, so the
+    /// renewal must not be acknowledged yet. Propose a checkpoint with zero seconds, wait until it is
+    /// applied, and renew again. This primary does not expire the lease meanwhile.
     ClearCheckpoint,
 }
 
@@ -165,7 +174,8 @@ impl Lessor {
         lessor
     }
 
-    /// Replaces all leases by those of `restored`, which must have the same configuration, and returns the old lessor. This member is not the primary afterwards. Primary terms are not reused.
+    /// Replaces all leases by those of `restored`, which must have the same configuration, and returns the
+    /// old lessor. This member is not the primary afterwards. Primary terms are not reused.
     pub fn replace(&mut self, restored: Lessor) -> Lessor {
         let primary_terms = self.primary_terms.max(restored.primary_terms);
         let key_changes = self.key_changes.without_lists();
@@ -237,7 +247,8 @@ impl Lessor {
         if remaining_ttl > 0 {
             lease.checkpoints_sent = lease.checkpoints_sent.saturating_sub(1);
         } else {
-            // The request to clear was proposed after all pending checkpoints, so none of them is still in flight.
+            // The request to clear was proposed after all pending checkpoints, so none of them is still in
+            // flight.
             lease.checkpoints_sent = 0;
             lease.clearings_sent = lease.clearings_sent.saturating_sub(1);
         }
@@ -287,7 +298,8 @@ impl Lessor {
     /// Makes this member the primary. Every lease gets the remaining time of its last checkpoint, or its full
     /// time to live, which is never less than its client was promised.
     ///
-    /// If many leases would expire in the same second, some deadlines are postponed, so that a leader change does not cause a burst of revocations.
+    /// If many leases would expire in the same second, some deadlines are postponed, so that a leader change
+    /// does not cause a burst of revocations.
     ///
     /// Call it after all entries of earlier terms are applied. Before that, a lease whose checkpoint was
     /// cleared would expire too early.
@@ -305,7 +317,8 @@ impl Lessor {
             revoking: Vec::new(),
         };
         let mut slots = Vec::with_capacity(self.leases.len());
-        // The order in which leases get their early checkpoints is rotated by the clock's nanoseconds, which differ from term to term, also across restarts.
+        // The order in which leases get their early checkpoints is rotated by the clock's nanoseconds, which
+        // differ from term to term, also across restarts.
         let count = self.leases.len();
         let ranks = (0..count).map(|at| (at + now.subsec_nanos() as usize) % count);
         for (rank, (&id, lease)) in ranks.zip(&mut self.leases) {
@@ -341,9 +354,9 @@ impl Lessor {
 
     /// Gives a lease its full time to live again.
     ///
-    /// The caller must read `primary_term`, then confirm leadership with a quorum, and then call this without waiting
-    /// in between. Otherwise another member may have been the primary meanwhile, which does not have this
-    /// renewal, or the lease may have been revoked.
+    /// The caller must read `primary_term`, then confirm leadership with a quorum, and then call this without
+    /// waiting in between. Otherwise another member may have been the primary meanwhile, which does not have
+    /// this renewal, or the lease may have been revoked.
     ///
     /// # Errors
     /// [`Error::NotPrimary`], also in another primary term; [`Error::NotFound`], [`Error::Expired`].
@@ -356,9 +369,13 @@ impl Lessor {
         if primary.has_expired(lease, now) {
             return Err(Error::Expired);
         }
-        // The deadline is extended even if the checkpoint has to be cleared first, since that may take longer than the lease has left. The deadline never decreases, although a promotion may have postponed it beyond the full time to live: the slot in the queue has to stay a lower bound.
+        // The deadline is extended even if the checkpoint has to be cleared first, since that may take longer
+        // than the lease has left. The deadline never decreases, although a promotion may have postponed it
+        // beyond the full time to live: the slot in the queue has to stay a lower bound.
         lease.deadline = lease.deadline.max(now.saturating_add(lease.full_span()));
-        // A checkpoint that is proposed and not applied counts too: the next primary would mistake it for the remaining time after this renewal. Planted: such a checkpoint makes the renewed lease expire too early.
+        // A checkpoint that is proposed and not applied counts too: the next primary would mistake it for the
+        // remaining time after this renewal. Planted: such a checkpoint makes the renewed lease expire too
+        // early.
         let sent = lease.checkpoints_sent > 0 && !planted::is("checkpoint-after-renewal");
         if lease.checkpoint > 0 || sent {
             lease.clearings_sent += 1;
@@ -370,7 +387,9 @@ impl Lessor {
         Ok(Renewal::Renewed(lease.ttl))
     }
 
-    /// Extends the deadline of a lease whose renewal has arrived and still waits for the quorum to confirm the leader. A later expiry is always safe, but nothing may be promised to the client before [`Lessor::renew`].
+    /// Extends the deadline of a lease whose renewal has arrived and still waits for the quorum to confirm
+    /// the leader. A later expiry is always safe, but nothing may be promised to the client before
+    /// [`Lessor::renew`].
     pub fn defer_expiry(&mut self, id: LeaseId, now: Duration) {
         let (Some(primary), Some(lease)) = (&self.primary, self.leases.get_mut(&id)) else { return };
         let now = primary.clock.read(now);
@@ -379,8 +398,8 @@ impl Lessor {
         }
     }
 
-    /// Records the commit index and the applied index. Call it at every tick, before [`Lessor::expired`]: no lease
-    /// expires while a renewal that arrived in time may be waiting for entries to be applied.
+    /// Records the commit index and the applied index. Call it at every tick, before [`Lessor::expired`]: no
+    /// lease expires while a renewal that arrived in time may be waiting for entries to be applied.
     pub fn record_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
         if let Some(primary) = &mut self.primary {
             primary.backlog.tick(primary.clock.tick(now), committed, applied);
@@ -390,8 +409,8 @@ impl Lessor {
     /// Up to `limit` expired leases, to be revoked through the log. Each is returned again after the retry
     /// interval, in case the proposal was lost.
     ///
-    /// To be called at every tick, since it also proves that the process runs ([`Config::longest_gap`]). Empty on a
-    /// member that is not the primary.
+    /// To be called at every tick, since it also proves that the process runs ([`Config::longest_gap`]).
+    /// Empty on a member that is not the primary.
     pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         let Some(primary) = &mut self.primary else { return expired };
@@ -415,7 +434,8 @@ impl Lessor {
         expired
     }
 
-    /// The number of leases that [`Lessor::expired`] has returned, and that are neither revoked nor due for a retry.
+    /// The number of leases that [`Lessor::expired`] has returned, and that are neither revoked nor due for a
+    /// retry.
     pub fn revoking(&self) -> usize {
         let returned = self.primary.iter().flat_map(|primary| &primary.revoking);
         returned.filter(|(id, _)| self.leases.contains_key(id)).count()
@@ -445,7 +465,8 @@ impl Lessor {
                 continue; // The lease has expired.
             }
             due.extend(checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl)));
-            // The next checkpoint is queued at once, in case this one is lost. Checkpoints get more frequent towards the end, so that a new primary never gives a lease more than twice its remaining time.
+            // The next checkpoint is queued at once, in case this one is lost. Checkpoints get more frequent
+            // towards the end, so that a new primary never gives a lease more than twice its remaining time.
             if left > MIN_CHECKPOINT_PACE {
                 let pace = lease.pace.saturating_mul(2).min(left / 2);
                 queue_checkpoint(&self.config, primary, id, lease, now, pace);
@@ -454,7 +475,9 @@ impl Lessor {
         due
     }
 
-    /// A checkpoint of every lease whose remaining time is less than what the log records, by id. Propose them before this member transfers its leadership or stops, so that the next primary continues with the exact remaining times.
+    /// A checkpoint of every lease whose remaining time is less than what the log records, by id. Propose
+    /// them before this member transfers its leadership or stops, so that the next primary continues with the
+    /// exact remaining times.
     ///
     /// Empty on a member that is not the primary.
     pub fn last_checkpoints(&mut self, now: Duration) -> Vec<(LeaseId, i64)> {
@@ -462,7 +485,8 @@ impl Lessor {
         let Some(primary) = self.primary.as_ref().filter(|_| !disabled) else { return Vec::new() };
         let now = primary.clock.read(now);
         let last = self.leases.iter_mut().filter_map(|(&id, lease)| {
-            // The revocation of an expired lease may be lost with the leadership, so such a lease gets the minimum checkpoint of one second.
+            // The revocation of an expired lease may be lost with the leadership, so such a lease gets the
+            // minimum checkpoint of one second.
             let left = lease.deadline.saturating_sub(now).max(MIN_CHECKPOINT_PACE);
             checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl))
         });
@@ -483,7 +507,9 @@ impl Lessor {
             && self.leases.get(&id).is_some_and(|lease| lease.deadline <= self.read_clock(now))
     }
 
-    /// The earliest time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] may return anything, assuming that the process was never paused since the promotion. `None` if this member is not the primary or there are no leases.
+    /// The earliest time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] may return anything,
+    /// assuming that the process was never paused since the promotion. `None` if this member is not the
+    /// primary or there are no leases.
     pub fn next_event(&self) -> Option<Duration> {
         let primary = self.primary.as_ref()?;
         let times = [primary.expiries.first(), primary.checkpoints.first()];
@@ -533,7 +559,9 @@ impl Lessor {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// Up to `limit` keys of a lease that follow `after`, in byte order. Reading them in pages avoids holding the lessor's lock for long. Keys that are attached or detached between two pages may be in the list or not. Empty if the lease does not exist.
+    /// Up to `limit` keys of a lease that follow `after`, in byte order. Reading them in pages avoids holding
+    /// the lessor's lock for long. Keys that are attached or detached between two pages may be in the list or
+    /// not. Empty if the lease does not exist.
     pub fn keys_after(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Vec<Box<[u8]>> {
         let Some(lease) = self.leases.get(&id) else { return Vec::new() };
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -550,7 +578,8 @@ impl Lessor {
         self.leases.get(&id).is_some_and(|lease| lease.keys.contains(key))
     }
 
-    /// Up to `limit` leases that follow `after`, by id, each with its deadline; zero if this member is not the primary. Reading them in pages avoids holding the lessor's lock for long.
+    /// Up to `limit` leases that follow `after`, by id, each with its deadline; zero if this member is not
+    /// the primary. Reading them in pages avoids holding the lessor's lock for long.
     pub fn page(&self, after: Option<LeaseId>, limit: usize) -> Vec<(Duration, LeaseId)> {
         let deadline = |lease: &Lease| if self.is_primary() { lease.deadline } else { Duration::ZERO };
         let following = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
@@ -569,7 +598,8 @@ impl Lessor {
         self.primary.as_ref().map_or(0, |primary| primary.expiries.len() + primary.checkpoints.len())
     }
 
-    /// Converts `now` to the clock of the deadlines, which is the primary's clock if this member is the primary.
+    /// Converts `now` to the clock of the deadlines, which is the primary's clock if this member is the
+    /// primary.
     fn read_clock(&self, now: Duration) -> Duration {
         self.primary.as_ref().map_or(now, |primary| primary.clock.read(now))
     }
@@ -593,7 +623,8 @@ impl Lessor {
     }
 }
 
-/// Schedules the next checkpoint of a lease, `pace` from now. If the queue already has a slot for the lease, no second slot is added; the old slot is queued again if it comes up too early.
+/// Schedules the next checkpoint of a lease, `pace` from now. If the queue already has a slot for the lease,
+/// no second slot is added; the old slot is queued again if it comes up too early.
 fn queue_checkpoint(
     config: &Config,
     primary: &mut Primary,
@@ -617,10 +648,12 @@ fn queue_checkpoint(
     }
 }
 
-/// Returns the seconds for a checkpoint of a lease with `left` remaining, and counts the checkpoint as proposed. `None` if no checkpoint is needed or allowed.
+/// Returns the seconds for a checkpoint of a lease with `left` remaining, and counts the checkpoint as
+/// proposed. `None` if no checkpoint is needed or allowed.
 fn checkpoint(lease: &mut Lease, left: Duration) -> Option<i64> {
     let remaining_ttl = i64::try_from(ceil_seconds(left)).unwrap_or(i64::MAX);
-    // No checkpoint is proposed while a request to clear is pending. It would be applied after that request, and would outlive the renewal.
+    // No checkpoint is proposed while a request to clear is pending. It would be applied after that request,
+    // and would outlive the renewal.
     let is_needed = remaining_ttl < lease.seconds() && lease.clearings_sent == 0;
     lease.checkpoints_sent += u32::from(is_needed);
     is_needed.then_some(remaining_ttl)

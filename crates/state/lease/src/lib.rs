@@ -8,8 +8,8 @@
 //!
 //! Every member has every lease, because grants, revocations and checkpoints are log entries. Only one member
 //! measures time: the *primary*, which is the raft leader once it has applied all entries of earlier terms.
-//! Its clock decides when a lease has expired. It then proposes a revocation, and the lease is deleted when that is
-//! applied, on all members at the same log index.
+//! Its clock decides when a lease has expired. It then proposes a revocation, and the lease is deleted when
+//! that is applied, on all members at the same log index.
 //!
 //! A renewal is not in the log. It moves a deadline in the primary's memory and is valid only in the
 //! [`PrimaryTerm`] in which leadership was confirmed. So renewals are cheap, but a new primary does not know
@@ -19,16 +19,21 @@
 //! of leases to the log as *checkpoints*, and a new primary continues from the last one:
 //!
 //! - of all leases, just before it transfers its leadership or stops ([`Lessor::last_checkpoints`]);
-//! - of a lease that was not renewed for half of its time, and again whenever half of the remaining time has passed,
-//!   but at least every five minutes, or every hundredth of its time to live if that is longer;
+//! - of a lease that was not renewed for half of its time, and again whenever half of the remaining time has
+//!   passed, but at least every five minutes, or every hundredth of its time to live if that is longer;
 //! - of all leases in the first seconds of a primary term, after 1 s, 2 s more, 4 s more and so on until they
-//!   are renewed, because the next leader change may follow soon. Leases of over seven hours begin later, in proportion.
-//!   So do all leases after the first 256, so that the cost of a new term does not grow with their number.
+//!   are renewed, because the next leader change may follow soon. Leases of over seven hours begin later, in
+//!   proportion. So do all leases after the first 256, so that the cost of a new term does not grow with
+//!   their number.
 //!
-//! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a later
-//! primary would expire the renewed lease too early. Concurrent renewals share one entry.
+//! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a
+//! later primary would expire the renewed lease too early. Concurrent renewals share one entry.
 //!
-//! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal may be waiting for a long entry to be applied ([`Lessor::record_backlog`]). A primary whose threads are blocked skips its ticks, and so counts as paused.
+//! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does
+//! not count against leases, because no client could renew one ([`Config::longest_gap`]). If another member
+//! has become the leader meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal
+//! may be waiting for a long entry to be applied ([`Lessor::record_backlog`]). A primary whose threads are
+//! blocked skips its ticks, and so counts as paused.
 //!
 //! ```text
 //!   ttl 900 s                       state in the log         a new primary gives it
@@ -41,8 +46,9 @@
 //! # Deadlines
 //!
 //! Each lease has exactly one slot in a heap, whose time is a lower bound for the deadline. A renewal only
-//! extends the deadline and does not change the heap, so it costs one lookup. When a slot is due and the deadline
-//! is later, the slot is queued again. Slots of revoked leases stay until they are due or outnumber the valid ones.
+//! extends the deadline and does not change the heap, so it costs one lookup. When a slot is due and the
+//! deadline is later, the slot is queued again. Slots of revoked leases stay until they are due or outnumber
+//! the valid ones.
 //!
 //! # Left out
 //!

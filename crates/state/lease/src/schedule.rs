@@ -14,7 +14,8 @@ pub(crate) struct Slot {
     pub(crate) generation: u64,
 }
 
-/// The number of stale slots that are always tolerated, so that a lessor with few leases does not sweep at every revocation.
+/// The number of stale slots that are always tolerated, so that a lessor with few leases does not sweep at
+/// every revocation.
 const SLACK: usize = 1024;
 
 /// A min-heap of [`Slot`]s. The caller checks whether a slot is stale.

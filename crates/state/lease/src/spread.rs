@@ -1,9 +1,11 @@
-//! Spreads the deadlines of leases over time. A new primary restarts all leases at once, so those with the same time to live would otherwise expire in the same second.
+//! Spreads the deadlines of leases over time. A new primary restarts all leases at once, so those with the
+//! same time to live would otherwise expire in the same second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Assigns each lease the second in which it expires, with at most `max_per_second` leases per second. Leases with less time to live get the earlier seconds.
+/// Assigns each lease the second in which it expires, with at most `max_per_second` leases per second. Leases
+/// with less time to live get the earlier seconds.
 pub(crate) struct DeadlineSpread {
     max_per_second: usize,
     /// For each time to live, the next free position for a lease that has it.
@@ -27,7 +29,8 @@ impl Place {
 }
 
 impl DeadlineSpread {
-    /// Plans the seconds. `times` must have the time to live of every lease that will be passed to [`DeadlineSpread::place`].
+    /// Plans the seconds. `times` must have the time to live of every lease that will be passed to
+    /// [`DeadlineSpread::place`].
     pub(crate) fn new(times: impl Iterator<Item = Duration>, max_per_second: usize) -> Self {
         let mut counts = BTreeMap::<Duration, usize>::new();
         times.for_each(|time| *counts.entry(time).or_default() += 1);
@@ -44,7 +47,8 @@ impl DeadlineSpread {
         Self { max_per_second, places }
     }
 
-    /// Returns how long from now a lease with `time` to live expires. That is `time`, or later if that second is full.
+    /// Returns how long from now a lease with `time` to live expires. That is `time`, or later if that second
+    /// is full.
     pub(crate) fn place(&mut self, time: Duration) -> Duration {
         let Some(place) = self.places.get_mut(&time) else { return time };
         let second = place.second;

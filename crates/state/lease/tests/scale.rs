@@ -149,7 +149,8 @@ fn a_long_lease_gets_few_checkpoints_and_a_leader_change_adds_at_most_a_hundredt
     }
 }
 
-/// Runs a term of so many seconds, applies its checkpoints and revocations, and returns the number of checkpoints.
+/// Runs a term of so many seconds, applies its checkpoints and revocations, and returns the number of
+/// checkpoints.
 fn lead(lessor: &mut Lessor, began: Duration, length: u64) -> usize {
     lessor.promote(began);
     let mut written = 0;

@@ -1,6 +1,9 @@
 //! Decides whether the old files that a member's conversions have kept can be deleted.
 //!
-//! They can if the member's present database is readable from end to end. The check takes no lock, so the member may run. redb and bbolt both keep the pages of their last commit until the next commit, which changes the beginning of the file. So a read error proves damage if the beginning has stayed the same. If it changes during every attempt, a busy member is using the database.
+//! They can if the member's present database is readable from end to end. The check takes no lock, so the
+//! member may run. redb and bbolt both keep the pages of their last commit until the next commit, which
+//! changes the beginning of the file. So a read error proves damage if the beginning has stayed the same. If
+//! it changes during every attempt, a busy member is using the database.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -31,7 +34,8 @@ pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
     } else {
         Err("the member's database is missing or empty".to_owned())
     };
-    // A start that finds no database creates an empty one before it fails, and that is no replacement for the old files.
+    // A start that finds no database creates an empty one before it fails, and that is no replacement for the
+    // old files.
     let is_new = !has_data(dirs) && kept.iter().any(|old| has_data(&dirs.with_member(old.clone())));
     let usable =
         usable.and(if is_new { Err("the member's database has no data".to_owned()) } else { Ok(()) });

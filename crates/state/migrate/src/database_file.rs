@@ -1,4 +1,5 @@
-//! Checks, before a restore from a member's raw database file, that the file lacks no writes that are only in the member's WAL.
+//! Checks, before a restore from a member's raw database file, that the file lacks no writes that are only in
+//! the member's WAL.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,8 @@ use crate::log;
 /// The maximum number of links to follow, as in the kernel.
 const LINKS: usize = 40;
 
-/// Checks that a member's database lacks no entry of the member's log, which is beside the database or in `wal_dir`.
-/// Without `wal_dir`, a file outside of a member's directory is a copy and is accepted.
+/// Checks that a member's database lacks no entry of the member's log, which is beside the database or in
+/// `wal_dir`. Without `wal_dir`, a file outside of a member's directory is a copy and is accepted.
 ///
 /// # Errors
 /// Entries are missing, the log is missing or damaged, or the member is running.
@@ -92,8 +93,8 @@ pub(crate) fn member_of(file: &Path) -> Option<PathBuf> {
     names(file).iter().find_map(is_members)
 }
 
-/// The absolute paths of a file: the given one, the one with the links in its directory resolved, and those of each
-/// file that it links to.
+/// The absolute paths of a file: the given one, the one with the links in its directory resolved, and those
+/// of each file that it links to.
 fn names(file: &Path) -> Vec<PathBuf> {
     let mut names = Vec::new();
     let mut next = Some(file.to_owned());

@@ -1,7 +1,7 @@
 //! Compares the contents of two stores by a hash and a size.
 //!
-//! For a history without compactions, the hash is that of etcd's `HashKV`, continued over leases, users, roles and
-//! alarms. The consistent index and the members are not included, since a conversion rewrites them.
+//! For a history without compactions, the hash is that of etcd's `HashKV`, continued over leases, users,
+//! roles and alarms. The consistent index and the members are not included, since a conversion rewrites them.
 
 use std::io::{Read, Seek};
 use std::ops::ControlFlow;

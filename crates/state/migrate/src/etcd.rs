@@ -1,7 +1,7 @@
 //! Reads the files of a stopped etcd member, and writes etcd's `.snap` files.
 //!
-//! etcd commits its database every 100 ms, and syncs its log at once. After a crash the last acknowledged writes are
-//! in the log alone.
+//! etcd commits its database every 100 ms, and syncs its log at once. After a crash the last acknowledged
+//! writes are in the log alone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -26,7 +26,8 @@ const HELP: &str = "Nothing has been changed. Remove this member with `etcdctl m
                     again with an empty data directory. If it is the only member, restore a backup with \
                     `cairn snapshot restore`";
 
-/// A stopped etcd member. Everything except the database is in memory. etcd cannot start until this is dropped.
+/// A stopped etcd member. Everything except the database is in memory. etcd cannot start until this is
+/// dropped.
 pub(crate) struct EtcdMember {
     /// The path of the database.
     pub(crate) database: PathBuf,
@@ -113,7 +114,9 @@ impl EtcdMember {
         Ok(etcd)
     }
 
-    /// Checks that Cairn can apply all entries after the database's last one, and replaces the configuration changes that etcd would reject. When Cairn applies them, no etcd member may be left to query about the outcome.
+    /// Checks that Cairn can apply all entries after the database's last one, and replaces the configuration
+    /// changes that etcd would reject. When Cairn applies them, no etcd member may be left to query about the
+    /// outcome.
     fn correct_entries(
         &mut self,
         wal_dir: &Path,
@@ -147,7 +150,8 @@ pub(crate) fn lock(dirs: &DataDir, database: &Path) -> Result<Box<dyn Guard>, Er
     })
 }
 
-/// True if `snap/db` is the database of an etcd that has never applied an entry, for example because it could not start.
+/// True if `snap/db` is the database of an etcd that has never applied an entry, for example because it could
+/// not start.
 pub fn is_unused(dirs: &DataDir) -> bool {
     DatabaseInfo::read(dirs, &dirs.etcd_database()).is_ok_and(|info| info.is_unused())
 }
@@ -241,7 +245,9 @@ impl RecentEntries {
     }
 
     fn push(&mut self, entry: Entry, is_undecided: bool) {
-        // The recent entries begin again after such an entry, so that a follower gets a snapshot instead. The follower may run a release that stops at a v2 request, or find no etcd to query about a configuration change whose outcome is undecided.
+        // The recent entries begin again after such an entry, so that a follower gets a snapshot instead. The
+        // follower may run a release that stops at a v2 request, or find no etcd to query about a
+        // configuration change whose outcome is undecided.
         if is_undecided || apply::is_v2(&entry) {
             *self = RecentEntries::after(entry.index, entry.term);
             return;
@@ -260,7 +266,8 @@ impl RecentEntries {
     }
 }
 
-/// The members and the v2 keys after the entry `at`, and the end of the log up to there, if the log begins early enough.
+/// The members and the v2 keys after the entry `at`, and the end of the log up to there, if the log begins
+/// early enough.
 fn replay(
     dirs: &DataDir,
     log: &LogReader,
@@ -272,7 +279,8 @@ fn replay(
     let mut recent = RecentEntries::after(meta.index, meta.term);
     while done < at {
         let Some((_, entries)) = log.read(done, at, PART)?.filter(|(_, entries)| !entries.is_empty()) else {
-            // The log begins later. Only etcd 3.6 and later has no snapshot then, and its database has all members.
+            // The log begins later. Only etcd 3.6 and later has no snapshot then, and its database has all
+            // members.
             return Ok((stored.membership(), v2_keys, None));
         };
         for entry in entries {

@@ -1,6 +1,8 @@
-//! Detects what an operator has done with a runbook for etcd, which treats `member/snap` and `member/wal` as the whole member.
+//! Detects what an operator has done with a runbook for etcd, which treats `member/snap` and `member/wal` as
+//! the whole member.
 //!
-//! Cairn's database and state files are beside those two folders. But a member that such scripts may manage has a hard link to its database at `snap/db`, so a start can see what a runbook has done:
+//! Cairn's database and state files are beside those two folders. But a member that such scripts may manage
+//! has a hard link to its database at `snap/db`, so a start can see what a runbook has done:
 //!
 //! | `snap/db` | the WAL | the start |
 //! |---|---|---|
@@ -59,14 +61,17 @@ fn is_wal_of_copy(dir: &DataDir, state: &MemberState) -> Result<bool, Error> {
     let (copy, copy_index) = match_of_copy(dir, state, has_new_wal)?;
     Ok(match (own, copy) {
         (_, LogMatch::Different) | (LogMatch::Same, LogMatch::Unknown) => false,
-        // The database with the higher index wins, since it may have a raised revision, which no entry of the WAL repeats.
+        // The database with the higher index wins, since it may have a raised revision, which no entry of the
+        // WAL repeats.
         (LogMatch::Same, LogMatch::Same) => copy_index > own_index,
         // If comparing the requests decides nothing, the operator's copy wins, as it would with etcd.
         (LogMatch::Unknown | LogMatch::Different, _) => !planted::is("copied-database-ignored"),
     })
 }
 
-/// As [`match_with_wal`], for the database at `snap/db`. That database also differs if the WAL continues from a snapshot that it lacks, or if it was just restored, and the WAL is not of that restore. `has_new_wal` is true if the member's own database is intact, and shows that the WAL was replaced too.
+/// As [`match_with_wal`], for the database at `snap/db`. That database also differs if the WAL continues from
+/// a snapshot that it lacks, or if it was just restored, and the WAL is not of that restore. `has_new_wal` is
+/// true if the member's own database is intact, and shows that the WAL was replaced too.
 fn match_of_copy(dir: &DataDir, state: &MemberState, has_new_wal: bool) -> Result<(LogMatch, u64), Error> {
     let (found, index) = match_with_wal(dir, &dir.etcd_database())?;
     if found != LogMatch::Unknown {
@@ -91,8 +96,8 @@ fn has_first_state(database: &Backend) -> bool {
     Term(database.consistent().term) == Term(1)
 }
 
-/// Compares Cairn's database at `path` with the WAL, and also returns its index. A database that is damaged, or that the
-/// WAL does not reach, differs.
+/// Compares Cairn's database at `path` with the WAL, and also returns its index. A database that is damaged,
+/// or that the WAL does not reach, differs.
 fn match_with_wal(dir: &DataDir, path: &Path) -> Result<(LogMatch, u64), Error> {
     let Some(position) = dir.log_position(path)? else { return Ok((LogMatch::Different, 0)) };
     let log = read_log_after(dir, position.index)?;
@@ -109,8 +114,8 @@ fn read_log_after(dir: &DataDir, index: u64) -> Result<Option<wal::Recovered>, E
     }
 }
 
-/// True if `snap/db` is a database of etcd, and the member's own WAL is gone: either removed, as for a snapshot in that
-/// place, or replaced by the WAL of that database.
+/// True if `snap/db` is a database of etcd, and the member's own WAL is gone: either removed, as for a
+/// snapshot in that place, or replaced by the WAL of that database.
 fn has_replacing_etcd(dir: &DataDir) -> Result<bool, Error> {
     let Ok(etcd) = DatabaseInfo::read(dir, &dir.etcd_database()) else { return Ok(false) };
     if etcd.is_unused() {
@@ -123,7 +128,8 @@ fn has_replacing_etcd(dir: &DataDir) -> Result<bool, Error> {
         && read_log_after(dir, etcd.index)?.is_some())
 }
 
-/// Empties a directory whose folders are [emptied](EtcdFolders::Emptied). Returns the path where its data is kept, which has `time` in its name.
+/// Empties a directory whose folders are [emptied](EtcdFolders::Emptied). Returns the path where its data is
+/// kept, which has `time` in its name.
 ///
 /// # Errors
 /// The disk has failed. [`DataDir::recover`] then leaves the old member or the empty one.
@@ -135,8 +141,8 @@ pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
     Ok(staged.commit()?.member)
 }
 
-/// Makes the copy in [replaced](EtcdFolders::Replaced) folders the member's data. Returns where the previous database is
-/// kept, if there was one. A copy of etcd is then ready for its conversion.
+/// Makes the copy in [replaced](EtcdFolders::Replaced) folders the member's data. Returns where the previous
+/// database is kept, if there was one. A copy of etcd is then ready for its conversion.
 ///
 /// # Errors
 /// The disk has failed. Another call continues.
@@ -146,7 +152,8 @@ pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
     if dir.db_hard_link()? == DbHardLink::Foreign {
         return Ok(kept);
     }
-    // A directory that still has its directory IDs has only lost `cairn.redb`, and `snap/db` is the same database.
+    // A directory that still has its directory IDs has only lost `cairn.redb`, and `snap/db` is the same
+    // database.
     let known = dir.state()?.identity;
     if known.directory_ids.is_none()
         && let Some(identity) = identity_of_copy(dir, known.log_id)?
@@ -158,7 +165,8 @@ pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
     Ok(kept)
 }
 
-/// The identity of the copy at `snap/db`. None if its WAL has `known_log_id`, and so comes from the same restore as the member.
+/// The identity of the copy at `snap/db`. None if its WAL has `known_log_id`, and so comes from the same
+/// restore as the member.
 fn identity_of_copy(dir: &DataDir, known_log_id: Option<u64>) -> Result<Option<Identity>, Error> {
     let database = dir.etcd_database();
     let Some(position) = dir.log_position(&database)? else { return Ok(None) };

@@ -1,8 +1,8 @@
 //! The conversion from Cairn to etcd.
 //!
-//! The result works with every etcd since 3.5. etcd 3.7 reads the members and raft's configuration from the database,
-//! earlier versions read them from the v2 snapshot beside it. All of them look for the entry of that snapshot in the
-//! log, and continue there.
+//! The result works with every etcd since 3.5. etcd 3.7 reads the members and raft's configuration from the
+//! database, earlier versions read them from the v2 snapshot beside it. All of them look for the entry of
+//! that snapshot in the log, and continue there.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -25,7 +25,8 @@ const HANDED_OVER: &str = "this member cannot be exported: a promoted replica ha
     after an export both clusters would accept writes. Export a member of the new cluster. Nothing has been \
     changed";
 
-/// The operator's overrides for an export. A cluster without a quorum needs them, since it cannot commit these changes itself.
+/// The operator's overrides for an export. A cluster without a quorum needs them, since it cannot commit
+/// these changes itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Overrides {
     /// Export a fenced member, unless its cluster has handed over.
@@ -144,7 +145,8 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     Ok(locked)
 }
 
-/// Refuses an export after which etcd would allow clients more than Cairn did: writes behind a fence, or reads of compacted history.
+/// Refuses an export after which etcd would allow clients more than Cairn did: writes behind a fence, or
+/// reads of compacted history.
 fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result<(), Error> {
     let Translated { fence, compacts, is_alone } = translated;
     let is_final = fence.as_ref().is_some_and(|fence| fence.successor.is_some());
@@ -163,7 +165,8 @@ fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result
              --revert`; without a quorum, add --lift-fence. Nothing has been changed",
             fence.map(|fence| fence.name).unwrap_or_default()
         ),
-        // Peers that still run Cairn would have another compacted revision, and would raise compaction floors that etcd ignores.
+        // Peers that still run Cairn would have another compacted revision, and would raise compaction floors
+        // that etcd ignores.
         _ if compacts && !is_alone && !overrides.compact => {
             "this member cannot be exported: its cluster keeps history that clients have compacted, and etcd \
              would serve that history. Follow 'Switch it off' in docs/tenants.md. Without a quorum, stop all \

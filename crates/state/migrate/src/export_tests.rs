@@ -41,7 +41,8 @@ fn apply(dirs: &DataDir, count: usize) -> Shared {
     shared
 }
 
-/// Exports a member at revision 49 that has applied so many of the commands. Returns what etcd has at the end of the log.
+/// Exports a member at revision 49 that has applied so many of the commands. Returns what etcd has at the end
+/// of the log.
 fn exported(commands: &[Vec<u8>], applied: usize, overrides: Overrides) -> Result<mvcc::HashKv, Error> {
     let temporary = tempfile::tempdir().unwrap();
     let dirs = DataDir::new(temporary.path(), None);

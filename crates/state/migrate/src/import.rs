@@ -1,6 +1,9 @@
 //! The conversion from etcd to Cairn.
 //!
-//! etcd's log is ahead of its database, and the two meet at the database's consistent index. The store is filled from the database, and the new log begins a little before that index, so that the usual replay applies the rest. Up to etcd 3.5 the database has no reliable member list, so the members are replayed from the log, starting at etcd's last v2 snapshot.
+//! etcd's log is ahead of its database, and the two meet at the database's consistent index. The store is
+//! filled from the database, and the new log begins a little before that index, so that the usual replay
+//! applies the rest. Up to etcd 3.5 the database has no reliable member list, so the members are replayed
+//! from the log, starting at etcd's last v2 snapshot.
 
 use std::path::PathBuf;
 
@@ -95,7 +98,8 @@ pub fn convert_from_etcd(
             );
             return Err(Error::refused(&etcd.database, why));
         }
-        // Opens the store as a start would, so that a member that cannot be served does not replace the old one.
+        // Opens the store as a start would, so that a member that cannot be served does not replace the old
+        // one.
         let (_machine, shared) = Machine::open(backend, Options::default())?;
         let hash = shared.store.hash_kv(0).map_err(Failure::Store)?;
         if is_restored(&etcd, hash.revision) {
@@ -133,12 +137,18 @@ fn without_wal(dirs: &DataDir) -> Error {
     Error::refused(dirs.wal(), why)
 }
 
-/// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the initial entries, since the first leader has term 2, and yet its database has what only a leader can write. These entries equal those of the cluster that the snapshot is from. So without an origin the directory would pass for a rolled-back disk, and that cluster's log would be applied on top of its data.
+/// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the initial entries, since
+/// the first leader has term 2, and yet its database has what only a leader can write. These entries equal
+/// those of the cluster that the snapshot is from. So without an origin the directory would pass for a
+/// rolled-back disk, and that cluster's log would be applied on top of its data.
 fn is_restored(etcd: &EtcdMember, revision: i64) -> bool {
     etcd.at.1 == Term(1) && etcd.entries.is_empty() && (revision > 1 || etcd.version.is_some())
 }
 
-/// Refuses `--wal-dir` if the database belongs to the WAL in `member/wal` instead. A restore without that flag leaves its WAL there, and the entries in `--wal-dir` would be applied on top of the restored data. A WAL that is merely left over from before the flag is accepted: it begins like the other WAL, or ends before the database.
+/// Refuses `--wal-dir` if the database belongs to the WAL in `member/wal` instead. A restore without that
+/// flag leaves its WAL there, and the entries in `--wal-dir` would be applied on top of the restored data. A
+/// WAL that is merely left over from before the flag is accepted: it begins like the other WAL, or ends
+/// before the database.
 fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
     let default = dirs.with_member(dirs.member().to_owned());
     let database = dirs.etcd_database();

@@ -1,8 +1,11 @@
 //! Converts a member's data directory from etcd to Cairn and back.
 //!
-//! **Problem.** A move to another server should keep the data and allow a rollback. A member of a cluster must also remember its vote, and the entries that it has acknowledged. A backup does not contain them, so a restored member would have to leave its cluster and join again.
+//! **Problem.** A move to another server should keep the data and allow a rollback. A member of a cluster
+//! must also remember its vote, and the entries that it has acknowledged. A backup does not contain them, so
+//! a restored member would have to leave its cluster and join again.
 //!
-//! **Idea.** etcd and Cairn use the same WAL format. So the state after one entry is converted, and the log after that entry is kept. The normal start applies the rest.
+//! **Idea.** etcd and Cairn use the same WAL format. So the state after one entry is converted, and the log
+//! after that entry is kept. The normal start applies the rest.
 //!
 //! | | etcd | Cairn |
 //! |---|---|---|
@@ -14,9 +17,11 @@
 //!
 //! 1. Read and check everything, and check the free space ([`convert_from_etcd`], [`export`]).
 //! 2. Build the new member beside the old one, and compare the two.
-//! 3. Exchange the two directories in one step ([`datadir::Replacement`]). The old one is kept inside the new one, unchanged.
+//! 3. Exchange the two directories in one step ([`datadir::Replacement`]). The old one is kept inside the new
+//!    one, unchanged.
 //!
-//! A crash before the third step leaves the old member, and a later crash the new one. [`datadir::DataDir::recover`] completes the rest at the next start.
+//! A crash before the third step leaves the old member, and a later crash the new one.
+//! [`datadir::DataDir::recover`] completes the rest at the next start.
 #![forbid(unsafe_code)]
 
 mod clean;

@@ -15,7 +15,8 @@ use crate::error::Error;
 /// The size of the entries between two syncs, which bounds the memory for them.
 const BATCH: usize = 8 << 20;
 
-/// Reads the log of a member after the entry `from`, without changing a file: a torn tail is skipped, not removed. The log is locked until the returned value is dropped.
+/// Reads the log of a member after the entry `from`, without changing a file: a torn tail is skipped, not
+/// removed. The log is locked until the returned value is dropped.
 pub(crate) fn read(member: &DataDir, from: Index) -> Result<(Wal, Recovered), WalError> {
     Wal::open(Arc::new(ReadOnlyDisk(member.disk())), member.wal(), from)
 }
@@ -27,7 +28,8 @@ pub(crate) fn ids(dir: &Path, metadata: &[u8]) -> Result<(u64, u64), Error> {
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
-/// Writes a log that begins after the state `meta`, with the following entries and the hard state. It fails unless a reserve of disk space stays free for the next writes of the member.
+/// Writes a log that begins after the state `meta`, with the following entries and the hard state. It fails
+/// unless a reserve of disk space stays free for the next writes of the member.
 pub(crate) fn write<'a>(
     new: &DataDir,
     metadata: &[u8],

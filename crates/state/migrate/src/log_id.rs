@@ -1,16 +1,19 @@
 //! Recognizes a WAL that does not belong to a restored data directory.
 //!
-//! With `--wal-dir` a member's log is not in its data directory. A restore that replaces only that directory would be
-//! followed by the old log, whose entries a start would apply to the restored data. Member and cluster have the same IDs
-//! in both, and a restored database has applied no request by which [`apply::LogMatch`] could distinguish the logs. So a
-//! restored log has a random number in its metadata, where etcd ignores it, and the data directory records that number.
+//! With `--wal-dir` a member's log is not in its data directory. A restore that replaces only that directory
+//! would be followed by the old log, whose entries a start would apply to the restored data. Member and
+//! cluster have the same IDs in both, and a restored database has applied no request by which
+//! [`apply::LogMatch`] could distinguish the logs. So a restored log has a random number in its metadata,
+//! where etcd ignores it, and the data directory records that number.
 
 use datadir::{DataDir, Fact};
 use prost::Message;
 
 use crate::error::Error;
 
-/// The number of equal hexadecimal digits from which the directory's number counts as a damaged copy of the WAL's. The directory's file has no checksum, but the WAL has one. Two random numbers agree in this many of their 16 digits once in 400,000 times.
+/// The number of equal hexadecimal digits from which the directory's number counts as a damaged copy of the
+/// WAL's. The directory's file has no checksum, but the WAL has one. Two random numbers agree in this many of
+/// their 16 digits once in 400,000 times.
 const RELATED_DIGITS: usize = 8;
 
 /// What a restore adds to the metadata of a log.
@@ -41,7 +44,8 @@ pub enum LogIdError {
     OtherLog(Error),
 }
 
-/// Checks that the log with this metadata is the one that a directory with the number `expected` was restored with.
+/// Checks that the log with this metadata is the one that a directory with the number `expected` was restored
+/// with.
 ///
 /// # Errors
 /// It has another number, or none.

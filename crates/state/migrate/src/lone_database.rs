@@ -1,7 +1,7 @@
 //! `--force-new-cluster` on a `member/snap/db` without a WAL.
 //!
-//! Some runbooks for etcd restore a snapshot by copying it there. Without the WAL the member has no identity, so the result is that
-//! of `snapshot restore` for a single member.
+//! Some runbooks for etcd restore a snapshot by copying it there. Without the WAL the member has no identity,
+//! so the result is that of `snapshot restore` for a single member.
 
 use std::slice;
 

@@ -1,7 +1,7 @@
 //! Turns Cairn's database into a snapshot file, for a member whose WAL is damaged or lost.
 //!
-//! The database is one consistent state, which lacks the writes since its last flush. Its pages have checksums, so the snapshot is
-//! complete or the rescue fails.
+//! The database is one consistent state, which lacks the writes since its last flush. Its pages have
+//! checksums, so the snapshot is complete or the rescue fails.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
@@ -33,7 +33,8 @@ pub struct Rescued {
 pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result<Rescued, Error> {
     let member = member_of(database).map(|member| DataDir::new(database, None).with_member(member));
     let _lock = member.as_ref().map(DataDir::lock).transpose()?;
-    // The database is copied first, because redb writes to a file that it opens. The original may be the only copy, and on a failing disk.
+    // The database is copied first, because redb writes to a file that it opens. The original may be the only
+    // copy, and on a failing disk.
     let copy = scratch.join("cairn.redb");
     let mut original = File::open(database).map_err(Error::io("open", database))?;
     let length = original.metadata().map_err(Error::io("read the size of", database))?.len();
@@ -76,7 +77,8 @@ fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Erro
     Ok((state.meta().index, state.revision()?))
 }
 
-/// The advice to append to an error about this member's WAL: how to recover the database alone. The member may be Cairn's or etcd's.
+/// The advice to append to an error about this member's WAL: how to recover the database alone. The member
+/// may be Cairn's or etcd's.
 pub fn rescue_advice(dirs: &DataDir) -> String {
     let command = match dirs.contents().is_ok_and(|found| found.data == datadir::Data::Etcd) {
         true => {

@@ -24,10 +24,11 @@ pub struct RestoredMember {
     pub term: Option<Term>,
 }
 
-/// Writes a restored member into the empty directory `new`, and returns its state. `load` fills the new database, and
-/// opens it as a start would.
+/// Writes a restored member into the empty directory `new`, and returns its state. `load` fills the new
+/// database, and opens it as a start would.
 ///
-/// The new WAL records that the database has everything up to the entries of the initial members. So a member that is added later is sent a snapshot.
+/// The new WAL records that the database has everything up to the entries of the initial members. So a member
+/// that is added later is sent a snapshot.
 ///
 /// # Errors
 /// `load` or the disk has failed.
@@ -45,7 +46,8 @@ pub fn write_restored<E: From<Error>>(
     let identity = datadir::Identity { origin, log_id, began_empty: false, directory_ids: None };
     new.update(|state| state.identity = identity).map_err(Error::from)?;
 
-    // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by either agree.
+    // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by
+    // either agree.
     let state = HardState { term: member.term.unwrap_or(meta.term), vote: None, commit: meta.index };
     let write_log = || {
         let mut wal =
@@ -57,7 +59,8 @@ pub fn write_restored<E: From<Error>>(
     Ok(shared)
 }
 
-/// The origin of the member `id`, whose state was just restored: a digest of that state. Members with the same IDs would accept each other's entries whatever their data, unless they compare their origins.
+/// The origin of the member `id`, whose state was just restored: a digest of that state. Members with the
+/// same IDs would accept each other's entries whatever their data, unless they compare their origins.
 pub(crate) fn origin_of(shared: &Shared, id: u64) -> Result<Origin, Error> {
     Ok(Origin {
         state: Some(backup::state_digest(shared).map_err(Failure::Store)?),

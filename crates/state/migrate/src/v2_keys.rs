@@ -1,6 +1,8 @@
 //! Finds the keys of the v2 API in an etcd member up to 3.5. Cairn cannot serve them.
 //!
-//! These keys are not in the database, but in the last v2 snapshot and the entries after it. Values and TTLs are not tracked, so a key that has expired or was deleted under a condition still counts. No key that exists is missed.
+//! These keys are not in the database, but in the last v2 snapshot and the entries after it. Values and TTLs
+//! are not tracked, so a key that has expired or was deleted under a condition still counts. No key that
+//! exists is missed.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +21,8 @@ impl KeySet {
     /// The keys in the JSON of a v2 snapshot, which is valid.
     pub(crate) fn of_snapshot(json: &[u8]) -> KeySet {
         let Ok(store) = serde_json::from_slice::<Value>(json) else {
-            // The JSON is valid, so the parser's depth limit was exceeded, which only directories of clients can cause.
+            // The JSON is valid, so the parser's depth limit was exceeded, which only directories of clients
+            // can cause.
             return KeySet(BTreeSet::from(["/".to_owned()]));
         };
         let mut keys = BTreeSet::new();

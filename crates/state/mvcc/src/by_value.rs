@@ -1,6 +1,9 @@
 //! Sorts records by their values, with memory that does not depend on the size of the values.
 //!
-//! Each pass reads the values of a group of records, and picks one value as the pivot. Of every value it keeps only a short [`Rank`]: the position at which the value first differs from the pivot, and the bytes that follow. Records of equal rank form a group for a later pass. So a long prefix that values share with the pivot is skipped in a single pass.
+//! Each pass reads the values of a group of records, and picks one value as the pivot. Of every value it
+//! keeps only a short [`Rank`]: the position at which the value first differs from the pivot, and the bytes
+//! that follow. Records of equal rank form a group for a later pass. So a long prefix that values share with
+//! the pivot is skipped in a single pass.
 
 use std::cmp::Ordering;
 
@@ -21,7 +24,8 @@ const RANK_BYTES: usize = 23;
 /// The sort key of a value relative to a pivot. If two ranks differ, they compare as their values do.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// Negative if the value is less than the pivot, 0 if equal, and positive if greater. The longer the prefix that the value shares with the pivot, the closer to 0.
+    /// Negative if the value is less than the pivot, 0 if equal, and positive if greater. The longer the
+    /// prefix that the value shares with the pivot, the closer to 0.
     distance: i64,
     /// The bytes after the common prefix, padded with zeros, and their number.
     next: [u8; RANK_BYTES],
@@ -49,7 +53,8 @@ fn value(record: &[u8]) -> &[u8] {
 }
 
 impl Fetch<'_> {
-    /// Sorts records by their values and applies the query's limit. Returns the records, and whether the limit dropped any. Records with equal values keep their order.
+    /// Sorts records by their values and applies the query's limit. Returns the records, and whether the
+    /// limit dropped any. Records with equal values keep their order.
     pub(crate) fn sort_by_value(
         &self,
         query: &RangeQuery,

@@ -28,13 +28,15 @@ impl Store {
     /// Visits all changes of `revisions`, the oldest first.
     ///
     /// # Errors
-    /// [`ReadError::Compacted`] when the first revision is compacted; [`ReadError::Storage`] when the backend fails.
+    /// [`ReadError::Compacted`] when the first revision is compacted; [`ReadError::Storage`] when the backend
+    /// fails.
     pub fn visit_changes(
         &self,
         revisions: RangeInclusive<i64>,
         visit: &mut dyn FnMut(Change<'_>),
     ) -> Result<(), ReadError> {
-        // The revisions and the view are read under one lock, so that a later compaction removes nothing from the view.
+        // The revisions and the view are read under one lock, so that a later compaction removes nothing from
+        // the view.
         let (current, compact_revision, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, self.shared.backend.view()?)

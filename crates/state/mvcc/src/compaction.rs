@@ -1,6 +1,9 @@
-//! Compaction. Old revisions become unreadable at once, and the *physical compaction* then removes them from the index and the disk in bounded steps.
+//! Compaction. Old revisions become unreadable at once, and the *physical compaction* then removes them from
+//! the index and the disk in bounded steps.
 //!
-//! A row is *dead* if no read at or after the compacted revision can see it. The physical compaction handles the dead rows in *windows* of bounded size, oldest first. Two *markers* in the table `meta` store the scheduled and the finished revision, so that the work resumes after a restart.
+//! A row is *dead* if no read at or after the compacted revision can see it. The physical compaction handles
+//! the dead rows in *windows* of bounded size, oldest first. Two *markers* in the table `meta` store the
+//! scheduled and the finished revision, so that the work resumes after a restart.
 
 use std::fmt;
 use std::sync::Arc;
@@ -61,7 +64,8 @@ pub struct Progress {
 pub enum ProgressState {
     /// Everything that was scheduled is compacted.
     Done,
-    /// More steps are needed. If this step removed no rows, the backend may not yet have sealed (closed for flushing) the write batch that scheduled the compaction.
+    /// More steps are needed. If this step removed no rows, the backend may not yet have sealed (closed for
+    /// flushing) the write batch that scheduled the compaction.
     More,
 }
 
@@ -70,18 +74,21 @@ pub(crate) struct Sweep {
     /// The last revision up to which all rows were removed; -1 for none.
     finished: i64,
     running: Option<RunningCompaction>,
-    /// Whether a compaction above `finished` began before a restart. If so, some rows may be gone, and the hash of that compaction can no longer be computed.
+    /// Whether a compaction above `finished` began before a restart. If so, some rows may be gone, and the
+    /// hash of that compaction can no longer be computed.
     interrupted: bool,
 }
 
-/// A physical compaction in progress. It removes rows in revision order, which is their order on disk, so whole pages are freed at once. Removal in key order would rewrite a page for every few rows.
+/// A physical compaction in progress. It removes rows in revision order, which is their order on disk, so
+/// whole pages are freed at once. Removal in key order would rewrite a page for every few rows.
 struct RunningCompaction {
     target: i64,
     window: Window,
     phase: Phase,
 }
 
-/// The phases that each window goes through, in order. The first two phases walk the index, and hold the key at which the walk continues.
+/// The phases that each window goes through, in order. The first two phases walk the index, and hold the key
+/// at which the walk continues.
 enum Phase {
     Find(Vec<u8>),
     RemoveFromIndex(Vec<u8>),
@@ -97,13 +104,15 @@ struct Window {
     removed: usize,
 }
 
-/// The number of rows that a window keeps when it overflows. They occupy 16 MiB, and up to twice as many are collected before the window is truncated.
+/// The number of rows that a window keeps when it overflows. They occupy 16 MiB, and up to twice as many are
+/// collected before the window is truncated.
 const WINDOW: usize = 1 << 20;
 
 /// Maximum number of index leaves visited in one step: some hundred thousand keys.
 const LEAVES_PER_STEP: usize = 16_384;
 
-/// The approximate size of an index leaf. Each visited leaf counts as this much work for the pacing of background jobs.
+/// The approximate size of an index leaf. Each visited leaf counts as this much work for the pacing of
+/// background jobs.
 const LEAF_BYTES: usize = 2 << 10;
 
 impl Sweep {
@@ -116,14 +125,17 @@ impl Sweep {
         Sweep { interrupted: scheduled > finished, ..Sweep::new(finished) }
     }
 
-    /// Returns the revision of the last finished compaction, if the compaction to `target` is still pending and has removed no row yet.
+    /// Returns the revision of the last finished compaction, if the compaction to `target` is still pending
+    /// and has removed no row yet.
     pub(crate) fn before(&self, target: i64) -> Option<i64> {
         (self.running.is_none() && !self.interrupted && target > self.finished).then_some(self.finished)
     }
 }
 
 impl Writer {
-    /// Makes every revision below `revision` unreadable at once. [`Store::compact_step`] removes the rows later, once the caller has written the returned marker and the backend has sealed its batch. Otherwise a crash could lose the marker but keep the removals.
+    /// Makes every revision below `revision` unreadable at once. [`Store::compact_step`] removes the rows
+    /// later, once the caller has written the returned marker and the backend has sealed its batch. Otherwise
+    /// a crash could lose the marker but keep the removals.
     ///
     /// # Errors
     /// When `revision` is not above the last compacted one, or is above the current one.
@@ -143,8 +155,9 @@ impl Writer {
 }
 
 impl Store {
-    /// Removes up to `max_rows` rows of the physical compaction, in the order of revisions. Meant for a background
-    /// thread; it holds index locks for microseconds at a time. It removes fewer rows if they are large, and may flush.
+    /// Removes up to `max_rows` rows of the physical compaction, in the order of revisions. Meant for a
+    /// background thread; it holds index locks for microseconds at a time. It removes fewer rows if they are
+    /// large, and may flush.
     ///
     /// # Errors
     /// When the backend fails.
@@ -195,7 +208,8 @@ impl RunningCompaction {
         RunningCompaction { target, window: Window::new(), phase: Phase::Find(Vec::new()) }
     }
 
-    /// Advances the two phases that walk the index, finding the window's rows and then removing their versions, by at most [`LEAVES_PER_STEP`] leaves.
+    /// Advances the two phases that walk the index, finding the window's rows and then removing their
+    /// versions, by at most [`LEAVES_PER_STEP`] leaves.
     fn visit_index(&mut self, shared: &Shared) {
         for _ in 0..LEAVES_PER_STEP {
             backend::pace::worked(LEAF_BYTES);
@@ -232,7 +246,8 @@ impl RunningCompaction {
         rows.map(|revision| revision.to_row_key()).collect()
     }
 
-    /// Records that `removed` more rows are gone. If that completes the window and dead rows remain, begins the next window.
+    /// Records that `removed` more rows are gone. If that completes the window and dead rows remain, begins
+    /// the next window.
     fn advance(&mut self, removed: usize) {
         self.window.removed += removed;
         if self.is_finished() && !self.window.is_last() {
@@ -285,7 +300,8 @@ impl Window {
         }
     }
 
-    /// Sorts the rows once all are found, and removes duplicates: a leaf that was split during the walk may have been visited twice.
+    /// Sorts the rows once all are found, and removes duplicates: a leaf that was split during the walk may
+    /// have been visited twice.
     fn close(&mut self) {
         self.rows.sort_unstable();
         self.rows.dedup();
@@ -306,12 +322,14 @@ fn marker(name: &'static [u8], revision: i64) -> TableOp {
     TableOp::put(Table::Meta, Bytes::from_static(name), Bytes::copy_from_slice(&value))
 }
 
-/// Returns the marker that makes a store compacted up to `revision` when it is next opened. If `revision` is above the newest row, it also becomes the current revision.
+/// Returns the marker that makes a store compacted up to `revision` when it is next opened. If `revision` is
+/// above the newest row, it also becomes the current revision.
 pub fn compacted_to(revision: i64) -> TableOp {
     marker(SCHEDULED, revision)
 }
 
-/// Reads the compacted revision from the markers; -1 if there are none. `get` looks up a key in the table `meta`.
+/// Reads the compacted revision from the markers; -1 if there are none. `get` looks up a key in the table
+/// `meta`.
 ///
 /// # Errors
 /// When the store fails or a marker is damaged.

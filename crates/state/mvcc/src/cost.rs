@@ -7,10 +7,12 @@ use crate::query::RangeQuery;
 use crate::select::{Source, Stored};
 use crate::store::Store;
 
-/// The most keys that a walk may visit per live key. A walk skips leaves that have only deleted keys, so in the worst case it visits a full leaf for each live key.
+/// The most keys that a walk may visit per live key. A walk skips leaves that have only deleted keys, so in
+/// the worst case it visits a full leaf for each live key.
 const KEYS_PER_LEAF: usize = 64;
 
-/// The assumed size of a key that is being sorted or listed without its value, in bytes. The index's sums do not include the lengths of keys.
+/// The assumed size of a key that is being sorted or listed without its value, in bytes. The index's sums do
+/// not include the lengths of keys.
 const KEY_BYTES: usize = 160;
 
 /// An upper estimate of the resources that a query needs, if the range does not change before the query runs.
@@ -38,12 +40,14 @@ impl std::iter::Sum for Cost {
 }
 
 impl Store {
-    /// Estimates a query. This visits the nodes of the index at both ends of the range; a single key costs nothing.
+    /// Estimates a query. This visits the nodes of the index at both ends of the range; a single key costs
+    /// nothing.
     pub fn cost(&self, query: &RangeQuery) -> Cost {
         self.cost_of(query, None)
     }
 
-    /// As [`cost`](Self::cost), for the exact number of keys that match. Counting them may take as long as the query.
+    /// As [`cost`](Self::cost), for the exact number of keys that match. Counting them may take as long as
+    /// the query.
     pub fn counted_cost(&self, query: &RangeQuery) -> Cost {
         let (index, current) = {
             let state = self.shared.state.read();
@@ -67,7 +71,8 @@ impl Store {
         let live = sizes.keys as usize;
         let versions = sizes.versions as usize;
         let record = (sizes.version_bytes / sizes.versions.max(1)) as usize;
-        // A count at a past revision visits every node that has changed since then, in the worst case all nodes.
+        // A count at a past revision visits every node that has changed since then, in the worst case all
+        // nodes.
         let counted = if is_past { versions } else { 0 };
         if query.count_only {
             return Cost { keys: counted, ..Cost::default() };

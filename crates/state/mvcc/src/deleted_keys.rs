@@ -1,6 +1,9 @@
 //! The keys of a long deletion, in blocks that need not stay in memory.
 //!
-//! After a deletion, the index still has every deleted key. So a transaction keeps only its first blocks of keys in memory. Of each later block it keeps the first key, and reads the block again from a snapshot of the index on demand. A block is dropped only after a trial read has returned the same bytes. A dropped block still costs four bytes per key, whatever the length of the keys.
+//! After a deletion, the index still has every deleted key. So a transaction keeps only its first blocks of
+//! keys in memory. Of each later block it keeps the first key, and reads the block again from a snapshot of
+//! the index on demand. A block is dropped only after a trial read has returned the same bytes. A dropped
+//! block still costs four bytes per key, whatever the length of the keys.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,10 +23,13 @@ use crate::revision::Revision;
 /// A block is closed as soon as its records reach this many bytes.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// How many blocks are cached after they were read from the index. This many readers can each be at a different block.
+/// How many blocks are cached after they were read from the index. This many readers can each be at a
+/// different block.
 const CACHED_BLOCKS: usize = 32;
 
-/// The source from which dropped blocks are read again: a snapshot of the index from before, during or after the commit of the deleting transaction. Any of these snapshots shows the same keys at the revision before the transaction.
+/// The source from which dropped blocks are read again: a snapshot of the index from before, during or after
+/// the commit of the deleting transaction. Any of these snapshots shows the same keys at the revision before
+/// the transaction.
 pub(crate) struct IndexSource {
     revision: i64,
     /// The snapshot, and whether it has all changes of the transaction.
@@ -41,7 +47,8 @@ impl IndexSource {
         *self.index.lock() = (index.clone(), is_committed);
     }
 
-    /// Encodes tombstone records for the keys from `first` on that existed before the transaction, until `length` bytes are reached. With a `lease`, only the keys of that lease are included.
+    /// Encodes tombstone records for the keys from `first` on that existed before the transaction, until
+    /// `length` bytes are reached. With a `lease`, only the keys of that lease are included.
     fn read(&self, first: &Bytes, lease: Option<i64>, length: usize) -> Vec<u8> {
         let mut records = Vec::with_capacity(length);
         let before = self.revision - 1;
@@ -95,7 +102,8 @@ impl fmt::Debug for DeletedKeys {
 }
 
 impl DeletedKeys {
-    /// Whether the deletion of `key` at revision `at` can be appended: it must have the next sub revision and a greater key.
+    /// Whether the deletion of `key` at revision `at` can be appended: it must have the next sub revision and
+    /// a greater key.
     pub(crate) fn is_continued_by(&self, key: &[u8], at: Revision) -> bool {
         let (main, sub) = self.revision(self.count());
         // The size is capped because the offsets in `ends` have 32 bits.
@@ -133,7 +141,8 @@ impl DeletedKeys {
         self.kept
     }
 
-    /// Frees the records of the last block, if reading them from `index_source` yields the same bytes. With a `lease`, that read includes only the keys of the lease.
+    /// Frees the records of the last block, if reading them from `index_source` yields the same bytes. With a
+    /// `lease`, that read includes only the keys of the lease.
     pub(crate) fn drop_last_block(&mut self, index_source: &Arc<IndexSource>, lease: Option<i64>) {
         let Some(Block { first_key, records, .. }) = self.blocks.last_mut() else { return };
         if let Records::Kept(kept) = records
@@ -169,7 +178,8 @@ impl DeletedKeys {
         low
     }
 
-    /// Returns the records of the block that contains position `at`, and the byte range of that position's record in them.
+    /// Returns the records of the block that contains position `at`, and the byte range of that position's
+    /// record in them.
     fn locate(&self, at: usize) -> (Bytes, Range<usize>) {
         let number = self.blocks.partition_point(|block| block.positions.end <= at);
         (self.block(number), self.place_in(number, at))

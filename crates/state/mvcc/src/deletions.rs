@@ -1,6 +1,8 @@
 //! A compact representation of long runs of deletions, which are called *packed* deletions.
 //!
-//! One short Raft entry can delete a million keys. An [`Event`] and a buffered row for each key would occupy several times as much memory as the index. Instead, the keys are stored once ([`DeletedKeys`]), and the transaction, the backend's write buffer and all watchers share them through [`Deletions`].
+//! One short Raft entry can delete a million keys. An [`Event`] and a buffered row for each key would occupy
+//! several times as much memory as the index. Instead, the keys are stored once ([`DeletedKeys`]), and the
+//! transaction, the backend's write buffer and all watchers share them through [`Deletions`].
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
@@ -19,7 +21,8 @@ use crate::revision::Revision;
 /// The fewest consecutive deletions that are packed. A shorter run becomes single events.
 pub(crate) const MIN_PACKED: usize = 1_024;
 
-/// Deletions of ascending keys at consecutive sub revisions of one transaction. Clones and slices share the keys.
+/// Deletions of ascending keys at consecutive sub revisions of one transaction. Clones and slices share the
+/// keys.
 #[derive(Clone, Debug)]
 pub struct Deletions {
     pub(crate) rows: Arc<DeletedKeys>,
@@ -101,7 +104,8 @@ impl Deletions {
 pub(crate) struct Packer(DeletedKeys);
 
 impl Packer {
-    /// Adds a deletion. If it does not continue the collected run, that run is first appended to `events`. If the key completes a block, returns the collected keys, so that the caller can free the block.
+    /// Adds a deletion. If it does not continue the collected run, that run is first appended to `events`. If
+    /// the key completes a block, returns the collected keys, so that the caller can free the block.
     pub(crate) fn push(&mut self, key: &[u8], at: Revision, events: &mut Events) -> Option<&mut DeletedKeys> {
         if !self.0.is_continued_by(key, at) {
             self.finish(events);

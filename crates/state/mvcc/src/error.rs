@@ -22,7 +22,8 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Whether the read failed only because its data was not cached, and the caller had [forbidden waiting for the disk](crate::without_waiting).
+    /// Whether the read failed only because its data was not cached, and the caller had [forbidden waiting
+    /// for the disk](crate::without_waiting).
     pub fn is_uncached(&self) -> bool {
         matches!(self, ReadError::Storage(backend::Error::Uncached))
     }

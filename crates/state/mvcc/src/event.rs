@@ -67,7 +67,8 @@ impl Event {
         }
     }
 
-    /// The row to store. A tombstone's row holds only the user's key, since the row is stored under its revision.
+    /// The row to store. A tombstone's row holds only the user's key, since the row is stored under its
+    /// revision.
     pub(crate) fn row(&self) -> backend::Row {
         let record = if self.tombstone {
             self.record.slice(..record::key_field_len(self.key.len()))

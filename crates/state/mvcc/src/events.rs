@@ -1,6 +1,7 @@
 //! A sequence of events in which long deletions stay packed.
 //!
-//! A long run of deletions is *packed*: one [`Deletions`] value represents all of it. All other events are *listed*, each as an [`Event`].
+//! A long run of deletions is *packed*: one [`Deletions`] value represents all of it. All other events are
+//! *listed*, each as an [`Event`].
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -16,7 +17,8 @@ use crate::revision::Revision;
 #[derive(Clone, Debug, Default)]
 pub struct Events {
     listed: Vec<Event>,
-    /// The packed deletions, each with the number of `listed` events before it. Usually there are none or few.
+    /// The packed deletions, each with the number of `listed` events before it. Usually there are none or
+    /// few.
     packed: Vec<(usize, Deletions)>,
 }
 
@@ -123,7 +125,8 @@ impl Events {
         self.listed.push(event);
     }
 
-    /// Appends a span. A short slice of packed deletions is copied, so that it does not keep all their keys in memory.
+    /// Appends a span. A short slice of packed deletions is copied, so that it does not keep all their keys
+    /// in memory.
     pub fn push_span(&mut self, span: Span<'_>) {
         match span {
             Span::One(event) => self.push(event.clone()),

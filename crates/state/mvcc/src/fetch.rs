@@ -44,7 +44,8 @@ impl<'a> Fetch<'a> {
         if let [one] = picked {
             let one = one.revision();
             let read = || self.view.get(&one.to_row_key())?.ok_or_else(|| missing_row(one));
-            // A transaction's own record is not cached: the transaction may be dropped, and its revision used again.
+            // A transaction's own record is not cached: the transaction may be dropped, and its revision used
+            // again.
             let record =
                 self.uncommitted_record(one).map_or_else(|| self.record_cache.get_or_read(one, read), Ok)?;
             return Ok(vec![Record(record)]);
@@ -64,7 +65,8 @@ impl<'a> Fetch<'a> {
         Ok(records)
     }
 
-    /// Calls `take` with the record at each revision and the position that is paired with that revision, in any order.
+    /// Calls `take` with the record at each revision and the position that is paired with that revision, in
+    /// any order.
     pub(crate) fn visit(
         &self,
         mut stored: Vec<(Revision, usize)>,
@@ -80,7 +82,8 @@ impl<'a> Fetch<'a> {
         stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }
 
-    /// Returns the record at `revision` if the reading transaction itself wrote it and has not committed it yet.
+    /// Returns the record at `revision` if the reading transaction itself wrote it and has not committed it
+    /// yet.
     fn uncommitted_record(&self, revision: Revision) -> Option<Bytes> {
         let changes = self.overlay.filter(|overlay| !overlay.is_empty())?.changes();
         (revision.main == changes.revision(0).main).then(|| changes.get(revision.sub as usize).record.clone())

@@ -1,4 +1,5 @@
-//! `HashKV`: a checksum of the history, by which members detect that they have diverged. It equals etcd's, so members of Cairn and of etcd can be compared.
+//! `HashKV`: a checksum of the history, by which members detect that they have diverged. It equals etcd's, so
+//! members of Cairn and of etcd can be compared.
 
 use std::ops::ControlFlow;
 
@@ -14,7 +15,8 @@ use crate::store::Store;
 /// The number of compaction hashes that are kept, as in etcd.
 const MAX_COMPACTED_HASHES: usize = 10;
 
-/// The checksum of the history up to a revision. [`HashKv::contradicts`] decides whether two stores have diverged.
+/// The checksum of the history up to a revision. [`HashKv::contradicts`] decides whether two stores have
+/// diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// CRC-32C, as etcd computes it.
@@ -23,14 +25,19 @@ pub struct HashKv {
     pub compact_revision: i64,
     /// The last revision that was hashed.
     pub revision: i64,
-    /// Whether a store with the same history can return a different hash for the same `compact_revision` and `revision`.
+    /// Whether a store with the same history can return a different hash for the same `compact_revision` and
+    /// `revision`.
     ///
-    /// A hash is ambiguous if the store was compacted, and no key exists at `revision`. etcd then hashes whichever old rows are on its disk. So the hash changes when a compaction to `revision` is scheduled, and in etcd also while rows are removed.
+    /// A hash is ambiguous if the store was compacted, and no key exists at `revision`. etcd then hashes
+    /// whichever old rows are on its disk. So the hash changes when a compaction to `revision` is scheduled,
+    /// and in etcd also while rows are removed.
     pub is_ambiguous: bool,
 }
 
 impl HashKv {
-    /// Whether the two hashes prove that their stores have different histories. Every consistency check of a member, a replica or a backup calls this function. It suffices that one hash is unambiguous: that store has keys or was never compacted, and the same would hold for a store with an equal history.
+    /// Whether the two hashes prove that their stores have different histories. Every consistency check of a
+    /// member, a replica or a backup calls this function. It suffices that one hash is unambiguous: that
+    /// store has keys or was never compacted, and the same would hold for a store with an equal history.
     pub fn contradicts(&self, other: &HashKv) -> bool {
         self.has_span_of(other) && self.hash != other.hash && !(self.is_ambiguous && other.is_ambiguous)
     }
@@ -46,7 +53,8 @@ impl HashKv {
 }
 
 impl Store {
-    /// Hashes the readable history up to `revision`; 0 means the current revision. A negative revision hashes no rows.
+    /// Hashes the readable history up to `revision`; 0 means the current revision. A negative revision hashes
+    /// no rows.
     ///
     /// The hash covers all rows above the compacted revision, and of the rows at or below it those that are
     /// visible at `revision`. It does not cover a tombstone at exactly the compacted revision, which etcd
@@ -54,8 +62,8 @@ impl Store {
     /// physical compaction.
     ///
     /// As in etcd, a compacted revision has the hash that was taken before its compaction, which later
-    /// compactions do not change. Only the ten latest since the start are kept. Also as in etcd, that hash can differ
-    /// from the one before the compaction was scheduled: see [`HashKv::is_ambiguous`].
+    /// compactions do not change. Only the ten latest since the start are kept. Also as in etcd, that hash
+    /// can differ from the one before the compaction was scheduled: see [`HashKv::is_ambiguous`].
     ///
     /// # Errors
     /// [`ReadError::Future`], [`ReadError::Compacted`] or [`ReadError::Storage`].
@@ -63,7 +71,8 @@ impl Store {
         self.hash_kv_with(revision, LongValues::Read)
     }
 
-    /// Like [`Store::hash_kv`], but `long_values` chooses whether the long values, which the backend stores apart from their rows, are read. If they are not, the time depends only on the number of rows.
+    /// Like [`Store::hash_kv`], but `long_values` chooses whether the long values, which the backend stores
+    /// apart from their rows, are read. If they are not, the time depends only on the number of rows.
     ///
     /// # Errors
     /// Those of [`Store::hash_kv`].
@@ -91,10 +100,11 @@ impl Store {
 
     /// Hashes everything up to the revision of the scheduled compaction and keeps the result for
     /// [`Store::compacted_hashes`]. Call it before [`Store::compact_step`] removes the first row. Members
-    /// that execute the same compactions get the same hashes, whatever their current revision. It reads no long
-    /// values.
+    /// that execute the same compactions get the same hashes, whatever their current revision. It reads no
+    /// long values.
     ///
-    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A compaction to revision 0 has no hash, since that number means the current revision.
+    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A
+    /// compaction to revision 0 has no hash, since that number means the current revision.
     ///
     /// # Errors
     /// When the store fails.
@@ -152,7 +162,8 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Hashes up to revision `at`, as if `compact` were the last compacted revision. `leaves_rows` is true if a compaction to `at` keeps some row (a tombstone) even though no key exists at `at`.
+    /// Hashes up to revision `at`, as if `compact` were the last compacted revision. `leaves_rows` is true if
+    /// a compaction to `at` keeps some row (a tombstone) even though no key exists at `at`.
     fn hash(
         self,
         at: i64,
@@ -207,9 +218,11 @@ fn hash_rows(
     Ok(hash)
 }
 
-/// Returns whether any key exists at `at`, and the rows at or below `compact` that the hash covers, in ascending order. For a store that was never compacted, returns false and no rows.
+/// Returns whether any key exists at `at`, and the rows at or below `compact` that the hash covers, in
+/// ascending order. For a store that was never compacted, returns false and no rows.
 ///
-/// The covered rows are those visible at `at`. If no key exists at `at` and `leaves_rows` is false, etcd instead hashes all rows that its last compaction kept, which are those visible at `compact`.
+/// The covered rows are those visible at `at`. If no key exists at `at` and `leaves_rows` is false, etcd
+/// instead hashes all rows that its last compaction kept, which are those visible at `compact`.
 fn kept(index: &Index, current: i64, at: i64, compact: i64, leaves_rows: bool) -> (bool, Vec<Revision>) {
     if compact < 0 {
         return (false, Vec::new());

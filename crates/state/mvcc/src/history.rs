@@ -8,7 +8,9 @@
 //! put@2  put@3  delete@4  put@6        older: [2 v1] [3 v2] [4 tombstone]    latest: [6 v1, created 6]
 //! ```
 //!
-//! Most keys have one version, which is stored inline. Older versions are in chunks that never change once they are full: while a reader holds a snapshot, a write to a key with 100,000 versions then need not copy them all.
+//! Most keys have one version, which is stored inline. Older versions are in chunks that never change once
+//! they are full: while a reader holds a snapshot, a write to a key with 100,000 versions then need not copy
+//! them all.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -38,9 +40,11 @@ pub(crate) struct Version {
     /// The number of puts since the key was created; 0 for a tombstone.
     pub(crate) version: i64,
     pub(crate) lease: i64,
-    /// The sub revision. No transaction has 2^32 changes, and four bytes instead of eight save four megabytes per million keys.
+    /// The sub revision. No transaction has 2^32 changes, and four bytes instead of eight save four megabytes
+    /// per million keys.
     pub(crate) sub: u32,
-    /// The length of the stored record in bytes. It gives the size of a response before its records are read, and the space that a range of keys occupies.
+    /// The length of the stored record in bytes. It gives the size of a response before its records are read,
+    /// and the space that a range of keys occupies.
     pub(crate) length: u32,
 }
 
@@ -115,7 +119,8 @@ pub(crate) struct KeyHistory {
 /// The versions before the latest, in ascending order: first the full chunks, then the tail.
 #[derive(Clone, Debug)]
 enum Older {
-    /// A single older version, stored without a second allocation. The case is common, since every deleted key has an older version.
+    /// A single older version, stored without a second allocation. The case is common, since every deleted
+    /// key has an older version.
     One(Version),
     Many {
         full: Vec<Chunk>,
@@ -123,7 +128,8 @@ enum Older {
     },
 }
 
-/// An immutable group of versions. `bytes` caches the total length of their records, so that the size of a key is computed without visiting every version.
+/// An immutable group of versions. `bytes` caches the total length of their records, so that the size of a
+/// key is computed without visiting every version.
 #[derive(Clone, Debug)]
 struct Chunk {
     versions: Arc<[Version]>,
@@ -203,9 +209,9 @@ impl KeyHistory {
         if self.latest.main <= at { Some(&self.latest) } else { self.older.as_ref()?.last_until(at) }
     }
 
-    /// The revisions that a compaction at `at` removes, oldest first. No read at `at` or later can see them. The
-    /// version visible at `at` stays, and so does everything written at exactly `at`, because a watch that starts there
-    /// must receive it.
+    /// The revisions that a compaction at `at` removes, oldest first. No read at `at` or later can see them.
+    /// The version visible at `at` stays, and so does everything written at exactly `at`, because a watch
+    /// that starts there must receive it.
     pub(crate) fn dead(&self, at: i64) -> impl Iterator<Item = Revision> {
         let keep = self.first_kept(at);
         self.versions().map(Version::revision).take_while(move |revision| *revision < keep)
@@ -222,8 +228,8 @@ impl KeyHistory {
         }
     }
 
-    /// Whether [`compact`](Self::compact) would remove anything. It is called for every key, so it avoids reading
-    /// older versions where it can.
+    /// Whether [`compact`](Self::compact) would remove anything. It is called for every key, so it avoids
+    /// reading older versions where it can.
     pub(crate) fn is_compactable(&self, at: i64, before: Revision) -> bool {
         match &self.older {
             None => self.latest.revision() < before && is_removable(&self.latest, at),
@@ -231,10 +237,11 @@ impl KeyHistory {
         }
     }
 
-    /// Removes the [dead](Self::dead) versions before the revision `before`, and returns them so that they are freed
-    /// without a lock.
+    /// Removes the [dead](Self::dead) versions before the revision `before`, and returns them so that they
+    /// are freed without a lock.
     ///
-    /// The versions are not visited one by one, so a key with a million versions holds the lock hardly longer than a key with two.
+    /// The versions are not visited one by one, so a key with a million versions holds the lock hardly longer
+    /// than a key with two.
     pub(crate) fn compact(&mut self, at: i64, before: Revision) -> (VersionsLeft, Removed) {
         let keep = self.first_kept(at).min(before);
         if self.latest.revision() < keep {
@@ -271,14 +278,16 @@ impl KeyHistory {
     }
 }
 
-/// Whether a version at or below the compacted revision can be removed: it is a tombstone, and it is below that revision, so no watch can start at it any more.
+/// Whether a version at or below the compacted revision can be removed: it is a tombstone, and it is below
+/// that revision, so no watch can start at it any more.
 fn is_removable(version: &Version, at: i64) -> bool {
     // Planted: the deletion at the compacted revision itself is removed too.
     let dropped = version.main == at && planted::is("tombstone-at-compact-revision-dropped");
     version.is_tombstone() && (version.main < at || dropped)
 }
 
-/// The versions that a compaction has detached from a key. The caller drops them after it has released the lock.
+/// The versions that a compaction has detached from a key. The caller drops them after it has released the
+/// lock.
 pub(crate) struct Removed {
     _versions: Option<Arc<Older>>,
 }

@@ -1,4 +1,5 @@
-//! The queries of Cairn's Inspect API, which is behind commands such as `cairn du` and `cairn history`. They only read, and no ordinary read or write depends on them.
+//! The queries of Cairn's Inspect API, which is behind commands such as `cairn du` and `cairn history`. They
+//! only read, and no ordinary read or write depends on them.
 
 pub(crate) mod differences;
 pub(crate) mod scope;

@@ -39,7 +39,8 @@ impl KeyList {
         let mut records = Vec::with_capacity(part.len());
         let mut chunks = Chunks::default();
         let mut position = part.start / STRIDE * STRIDE;
-        // The walk stops at `part.end`, which lies within the query's range, so the walked range needs no upper bound.
+        // The walk stops at `part.end`, which lies within the query's range, so the walked range needs no
+        // upper bound.
         Source::latest(&self.index, self.at, None).visit(&KeyRange::From(start.clone()), |key, version| {
             if passes(&self.query, version) {
                 if position >= part.start {

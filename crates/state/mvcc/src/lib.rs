@@ -14,24 +14,31 @@
 //! | compact 4   |          | `2.0` and `3.0` go                   | a: †4 5, b: 3                  |
 //! | compact 5   |          | `4.0` goes                           | a: 5, b: 3                     |
 //!
-//! All changes of a transaction share one *main* revision, and a *sub* revision numbers them: `3.1` is the second change of revision 3. A transaction that changes nothing gets no revision. A *tombstone* is the row of a deletion. It survives a compaction to its own revision, because a watch may start there.
+//! All changes of a transaction share one *main* revision, and a *sub* revision numbers them: `3.1` is the
+//! second change of revision 3. A transaction that changes nothing gets no revision. A *tombstone* is the row
+//! of a deletion. It survives a compaction to its own revision, because a watch may start there.
 //!
-//! A row's contents are a *record*: an encoded `mvccpb.KeyValue`. A *version* is the index's entry for one row. A *view* is a read snapshot of the rows in `backend`. A restore that raises the revision writes a *bump row*, which has no key.
+//! A row's contents are a *record*: an encoded `mvccpb.KeyValue`. A *version* is the index's entry for one
+//! row. A *view* is a read snapshot of the rows in `backend`. A restore that raises the revision writes a
+//! *bump row*, which has no key.
 //!
 //! The rows and their `HashKV` are byte for byte etcd's; `backend` stores them. The parts of this crate:
 //!
-//! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it. `events`
-//!   is a sequence of changes, in which long `deletions` are packed.
+//! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it.
+//!   `events` is a sequence of changes, in which long `deletions` are packed.
 //! - `history` holds the versions of one key, `index` is the ordered map of all keys: a copy-on-write B-tree
 //!   with counts. Snapshots of it are free, so ranges are walked without a lock, and counting a range at the
 //!   present walks no keys.
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them before it publishes the
-//!   revision. `read`, `select` and `fetch` execute a `query`: they first choose versions by the index
-//!   alone, then read their records into few large buffers (`chunks`). A `list` reads them on demand through `rows`, so that a long
-//!   response is never in memory as a whole, and `cost` estimates a query before it runs. `record_cache` caches the records of single keys.
-//! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without copying.
-//! - `usage`, `search`, `versions` and `differences` (in `inspect`) serve operators: what occupies the space, what a key was, and what has changed. They rely
-//!   on the index, which keeps sums (`sizes`) beside its counts.
+//!   revision. `read`, `select` and `fetch` execute a `query`: they first choose versions by the index alone,
+//!   then read their records into few large buffers (`chunks`). A `list` reads them on demand through `rows`,
+//!   so that a long response is never in memory as a whole, and `cost` estimates a query before it runs.
+//!   `record_cache` caches the records of single keys.
+//! - `replay` reads history in order of revisions, for watchers that are behind; `changes` visits it without
+//!   copying.
+//! - `usage`, `search`, `versions` and `differences` (in `inspect`) serve operators: what occupies the space,
+//!   what a key was, and what has changed. They rely on the index, which keeps sums (`sizes`) beside its
+//!   counts.
 //! - `compaction` removes old revisions: for readers at once, on disk in bounded steps.
 //! - `hash` computes the checksum of the history; `open` rebuilds the index from the rows, also for a
 //!   snapshot of another member ([`Prepared`]).
@@ -49,7 +56,8 @@
 //! Not here: permissions and the validation of requests (`apply`), leases except for their ids (`lease`), and
 //! sending events (`watch`). Nothing here reads a clock.
 //!
-//! `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it. A comment "Planted: name" marks each such place.
+//! `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it. A comment
+//! "Planted: name" marks each such place.
 
 mod by_value;
 mod changes;

@@ -1,7 +1,8 @@
 //! Lists of records that are read on demand.
 //!
 //! The index has the length of every record, so the size of a response is known before any of it is read. A
-//! [`RecordList`] keeps 16 bytes for each record, and the caller reads the records in parts while it sends them.
+//! [`RecordList`] keeps 16 bytes for each record, and the caller reads the records in parts while it sends
+//! them.
 
 use std::fmt;
 use std::ops::Range;
@@ -97,7 +98,8 @@ impl RecordList {
         }
     }
 
-    /// The positions from `from` on whose records have at most `bytes` bytes together, but at least one if any is left.
+    /// The positions from `from` on whose records have at most `bytes` bytes together, but at least one if
+    /// any is left.
     pub fn part(&self, from: usize, bytes: usize) -> Range<usize> {
         let mut sum = 0;
         let fits = (from..self.len()).take_while(|&at| {
@@ -107,7 +109,9 @@ impl RecordList {
         from..(from + fits.count().max(1)).min(self.len())
     }
 
-    /// Whether reading all records at once is much faster than reading them in parts of `bytes` bytes. That is the case if the records are short, and their revisions are dense enough for one scan as a whole, but too scattered for a scan within one part.
+    /// Whether reading all records at once is much faster than reading them in parts of `bytes` bytes. That
+    /// is the case if the records are short, and their revisions are dense enough for one scan as a whole,
+    /// but too scattered for a scan within one part.
     pub fn is_faster_at_once(&self, bytes: usize) -> bool {
         let List::Stored(stored, _) = &self.0 else { return false };
         let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
@@ -127,7 +131,8 @@ impl RecordList {
         }
     }
 
-    /// Appends the records at these positions to `out`. `prefix` writes what precedes a record of the given length.
+    /// Appends the records at these positions to `out`. `prefix` writes what precedes a record of the given
+    /// length.
     ///
     /// # Errors
     /// When the backend fails.

@@ -35,10 +35,12 @@ pub struct Opened {
     pub rows: usize,
 }
 
-/// The fewest rows for which several threads are used. Smaller stores, such as the simulator's, are read by the calling thread alone, and so in a deterministic order.
+/// The fewest rows for which several threads are used. Smaller stores, such as the simulator's, are read by
+/// the calling thread alone, and so in a deterministic order.
 const MIN_ROWS_FOR_THREADS: u64 = 20_000;
 
-/// Each thread gets several pieces to balance the load: pieces span equally many revisions, but differ in their number of rows.
+/// Each thread gets several pieces to balance the load: pieces span equally many revisions, but differ in
+/// their number of rows.
 const PIECES_PER_THREAD: usize = 8;
 
 /// Rebuilds the state from the rows in `view` and the markers in the table `meta`.
@@ -50,7 +52,8 @@ pub(crate) fn rebuild(
         if view.approximate_rows()? < MIN_ROWS_FOR_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
     let mut pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
-    // Corruption that one thread finds makes the other threads fail too. It is sorted first, so that it is the error that is returned.
+    // Corruption that one thread finds makes the other threads fail too. It is sorted first, so that it is
+    // the error that is returned.
     pieces.sort_by_key(|piece| !matches!(piece, Err(ReadError::Storage(backend::Error::Corrupt(_)))));
     let pieces = pieces.into_iter().collect::<Result<Vec<Piece>, ReadError>>()?;
 
@@ -108,7 +111,8 @@ pub(crate) fn resume(
     let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
     let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
     let compact = scheduled.max(finished);
-    // The current revision is at least the compacted one, even if no row of it is left. A new store begins at 1.
+    // The current revision is at least the compacted one, even if no row of it is left. A new store begins
+    // at 1.
     let current = newest.max(bump.map_or(1, |bump| bump.main)).max(compact).max(1);
     Ok((Rebuilt { index, current, compact, bump }, Sweep::resumed(finished, scheduled)))
 }

@@ -13,12 +13,14 @@ use crate::revision::Revision;
 
 /// Changes in order; the position of a change is its sub revision.
 ///
-/// Most transactions make few changes, which are searched one by one. With more than [`MAX_CHANGES_WITHOUT_MAP`], a map holds the
-/// last listed change of each key. Packed deletions are sorted by key, and need no map.
+/// Most transactions make few changes, which are searched one by one. With more than
+/// [`MAX_CHANGES_WITHOUT_MAP`], a map holds the last listed change of each key. Packed deletions are sorted
+/// by key, and need no map.
 #[derive(Default)]
 pub(crate) struct Overlay {
     changes: Events,
-    /// For each key, the position of its last change in [`Events::listed`]. Empty while there are at most [`MAX_CHANGES_WITHOUT_MAP`] listed changes.
+    /// For each key, the position of its last change in [`Events::listed`]. Empty while there are at most
+    /// [`MAX_CHANGES_WITHOUT_MAP`] listed changes.
     last: BTreeMap<Bytes, usize>,
 }
 
@@ -45,7 +47,8 @@ impl Overlay {
         self.map_from(listed);
     }
 
-    /// Adds the listed changes from position `from` on to the map `last`, once there are more than [`MAX_CHANGES_WITHOUT_MAP`].
+    /// Adds the listed changes from position `from` on to the map `last`, once there are more than
+    /// [`MAX_CHANGES_WITHOUT_MAP`].
     fn map_from(&mut self, from: usize) {
         let listed = self.changes.listed();
         if listed.len() > MAX_CHANGES_WITHOUT_MAP {
@@ -73,7 +76,8 @@ impl Overlay {
         self.changes.packed().filter_map(|deletions| Some(deletions.revision(deletions.find(key)?))).last()
     }
 
-    /// The last change of each key in a range, in key order. Keys whose last change is a packed deletion are omitted.
+    /// The last change of each key in a range, in key order. Keys whose last change is a packed deletion are
+    /// omitted.
     pub(crate) fn latest_in(&self, range: &KeyRange) -> Vec<&Event> {
         let listed = self.changes.listed();
         let mut found: Vec<&Event>;

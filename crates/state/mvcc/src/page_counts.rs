@@ -1,6 +1,10 @@
 //! Caches the `count` of paginated range requests.
 //!
-//! Each page reports the number of keys from its first key to the end of the range, at the revision of the first page. Counting at a past revision visits every node that has changed since, so under concurrent writes the cost of a paginated list would be quadratic in its length. But a count at a past revision never changes. So a page's count is derived from the previous page's count, by counting only the keys between the starts of the two pages.
+//! Each page reports the number of keys from its first key to the end of the range, at the revision of the
+//! first page. Counting at a past revision visits every node that has changed since, so under concurrent
+//! writes the cost of a paginated list would be quadratic in its length. But a count at a past revision never
+//! changes. So a page's count is derived from the previous page's count, by counting only the keys between
+//! the starts of the two pages.
 
 use std::collections::VecDeque;
 
@@ -30,7 +34,8 @@ struct Page {
 }
 
 impl PageCounts {
-    /// The number of keys in the range of a page of `limit` keys, at a revision that is complete and not compacted.
+    /// The number of keys in the range of a page of `limit` keys, at a revision that is complete and not
+    /// compacted.
     pub(crate) fn count(&self, index: &Index, range: &KeyRange, at: i64, limit: usize) -> u64 {
         let count = |range: &KeyRange| index.count(range, at, usize::MAX).expect("there is no budget");
         let (start, end) = match range {
@@ -54,7 +59,8 @@ impl PageCounts {
             // Slices would keep the whole request in memory.
             let start = Bytes::copy_from_slice(start);
             let end = end.map(|end| Bytes::copy_from_slice(end));
-            // A cached page is replaced only if this page continues it. A page more than `limit` keys away belongs to another client.
+            // A cached page is replaced only if this page continues it. A page more than `limit` keys away
+            // belongs to another client.
             let continued = known.filter(|_| distance <= limit as u64);
             let mut pages = self.0.lock();
             pages.retain(|page| Some(page) != continued.as_ref());
@@ -64,7 +70,8 @@ impl PageCounts {
         total
     }
 
-    /// Among the cached pages with the same revision and range end, returns the last that starts at or before `start`, or else the first.
+    /// Among the cached pages with the same revision and range end, returns the last that starts at or before
+    /// `start`, or else the first.
     fn nearest(&self, at: i64, start: &Bytes, end: Option<&Bytes>) -> Option<Page> {
         let pages = self.0.lock();
         let same = pages.iter().filter(|page| page.at == at && page.end.as_ref() == end);

@@ -19,14 +19,16 @@ use crate::rows::Rows;
 use crate::select::Stored;
 use crate::store::Store;
 
-/// If a sequence has packed deletions and more events than this, its previous records are looked up on demand, in parts of [`PART`] events.
+/// If a sequence has packed deletions and more events than this, its previous records are looked up on
+/// demand, in parts of [`PART`] events.
 const MAX_AT_ONCE: usize = 8_192;
 const PART: usize = 512;
 
 /// How many parts are cached after their lookup. This many readers can each be at a different part.
 const CACHED_PARTS: usize = 32;
 
-/// The previous records of a sequence of events, read on demand. An event has no previous record if it created its key, or if the revision before it is compacted.
+/// The previous records of a sequence of events, read on demand. An event has no previous record if it
+/// created its key, or if the revision before it is compacted.
 pub struct PreviousRecords(Lookup);
 
 enum Lookup {
@@ -44,7 +46,8 @@ enum Lookup {
 /// The previous records of consecutive events.
 struct Part {
     list: RecordList,
-    /// For each event, the number of previous records that the earlier events have. A last element holds the total.
+    /// For each event, the number of previous records that the earlier events have. A last element holds the
+    /// total.
     offsets: Vec<u32>,
 }
 
@@ -73,7 +76,8 @@ impl Store {
     }
 }
 
-/// Looks up the previous records of the events at `positions` in the index. `oldest` is the oldest readable revision.
+/// Looks up the previous records of the events at `positions` in the index. `oldest` is the oldest readable
+/// revision.
 fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, rows: Rows) -> Part {
     let mut stored = Vec::new();
     let mut offsets = Vec::with_capacity(positions.len() + 1);
@@ -91,7 +95,8 @@ fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, ro
             }
             Span::One(event) => add(index.get(&event.key), event.revision.main),
             Span::Packed(deletions) => {
-                // A walk is much faster than a lookup for each key, as long as few other keys lie between them.
+                // A walk is much faster than a lookup for each key, as long as few other keys lie between
+                // them.
                 let main = deletions.revision(0).main;
                 let count = deletions.count();
                 let mut next = 0;

@@ -18,7 +18,8 @@ pub struct RangeQuery {
     pub revision: i64,
     /// Maximum number of records after filters and sorting; unlimited if 0 or less.
     pub limit: i64,
-    /// The order of the result. `None` is key order; [`SortOrder::None`] with a target other than the key is ascending. Records that compare equal stay in key order.
+    /// The order of the result. `None` is key order; [`SortOrder::None`] with a target other than the key is
+    /// ascending. Records that compare equal stay in key order.
     pub sort: Option<(SortTarget, SortOrder)>,
     /// Leaves out keys last changed before this revision.
     pub min_mod_revision: i64,
@@ -84,7 +85,8 @@ impl RangeQuery {
             || self.max_create_revision != 0
     }
 
-    /// The most live keys that the query must visit. In key order and without filters, that is the limit plus one, which shows whether more keys follow. Otherwise it is unbounded.
+    /// The most live keys that the query must visit. In key order and without filters, that is the limit plus
+    /// one, which shows whether more keys follow. Otherwise it is unbounded.
     pub fn keys_to_visit(&self) -> usize {
         match usize::try_from(self.limit) {
             Ok(limit) if limit > 0 && self.target() == SortTarget::Key && !self.has_filters() => {

@@ -1,4 +1,5 @@
-//! Finds the changes of rarely written keys through the index, so that a watcher of such keys catches up without scanning the rows of all other keys.
+//! Finds the changes of rarely written keys through the index, so that a watcher of such keys catches up
+//! without scanning the rows of all other keys.
 
 use std::ops::ControlFlow;
 
@@ -11,19 +12,23 @@ use crate::revision::Revision;
 /// The approximate number of rows that a scan reads in the time of one lookup.
 const ROWS_PER_LOOKUP: u64 = 4;
 
-/// The cost of visiting a changed key, where an unchanged key costs 1. The walk visits unchanged keys that share a leaf with a changed key.
+/// The cost of visiting a changed key, where an unchanged key costs 1. The walk visits unchanged keys that
+/// share a leaf with a changed key.
 const UNCHANGED_PER_KEY: usize = 16;
 
 /// The rows of some consecutive revisions that change certain keys.
 pub(crate) struct RareChanges {
-    /// The revisions of the rows, ascending. A main revision is included with all its matching rows or not at all.
+    /// The revisions of the rows, ascending. A main revision is included with all its matching rows or not at
+    /// all.
     pub(crate) rows: Vec<Revision>,
     /// The first revision that `rows` does not cover.
     pub(crate) next: i64,
 }
 
 impl RareChanges {
-    /// Finds the earliest changes of `ranges` in the revisions `from..=to`, at most `2 * budget` of them. Returns `None` if a scan of all rows is cheaper, or if the search costs more than visiting `budget` changed keys.
+    /// Finds the earliest changes of `ranges` in the revisions `from..=to`, at most `2 * budget` of them.
+    /// Returns `None` if a scan of all rows is cheaper, or if the search costs more than visiting `budget`
+    /// changed keys.
     pub(crate) fn find(
         index: &Index,
         ranges: &[&KeyRange],
@@ -32,7 +37,8 @@ impl RareChanges {
         budget: usize,
     ) -> Option<RareChanges> {
         let own: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
-        // A scan wastes at most the versions outside `ranges`. If these are few, the index wins only for a small number of changes, so the limits are tighter.
+        // A scan wastes at most the versions outside `ranges`. If these are few, the index wins only for a
+        // small number of changes, so the limits are tighter.
         let (keys, most_rows) = match index.versions().saturating_sub(own) {
             others if own * ROWS_PER_LOOKUP <= own + others => (budget, usize::MAX),
             others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),
@@ -62,7 +68,8 @@ impl RareChanges {
         Some(changes)
     }
 
-    /// Adds ascending versions. Whenever there are twice `budget` rows, the later half is left to the next call.
+    /// Adds ascending versions. Whenever there are twice `budget` rows, the later half is left to the next
+    /// call.
     fn add<'a>(&mut self, versions: impl Iterator<Item = &'a Version>, budget: usize) {
         for version in versions {
             if version.main >= self.next {

@@ -1,4 +1,5 @@
-//! Range reads. A read first selects versions in the index, and then fetches their records, at once or on demand.
+//! Range reads. A read first selects versions in the index, and then fetches their records, at once or on
+//! demand.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ impl Store {
         self.shared.range(query, None)
     }
 
-    /// Whether `holds` is true for the metadata of every key in a range at a revision. Only the index is read.
+    /// Whether `holds` is true for the metadata of every key in a range at a revision. Only the index is
+    /// read.
     ///
     /// # Errors
     /// When the revision cannot be read.
@@ -39,7 +41,8 @@ impl Store {
         self.shared.all_keys(range, revision, None, holds)
     }
 
-    /// Visits the keys of a range that exist now and have a lease. Returns the revision at which they were read.
+    /// Visits the keys of a range that exist now and have a lease. Returns the revision at which they were
+    /// read.
     pub fn visit_leased(&self, range: &KeyRange, mut visit: impl FnMut(&[u8], KeyInfo)) -> i64 {
         let (current, index) = {
             let state = self.shared.state.read();
@@ -84,7 +87,8 @@ enum IndexMatches {
 }
 
 impl State {
-    /// Returns the current revision as the reader sees it, which is one higher if `overlay` has changes, and the revision at which a request for `requested` reads.
+    /// Returns the current revision as the reader sees it, which is one higher if `overlay` has changes, and
+    /// the revision at which a request for `requested` reads.
     fn revisions(&self, requested: i64, overlay: Option<&Overlay>) -> Result<(i64, i64), ReadError> {
         let current = self.current + i64::from(overlay.is_some_and(|overlay| !overlay.is_empty()));
         if requested > current {
@@ -114,7 +118,8 @@ impl Shared {
         Ok(RangeResult { revision, records, count, more })
     }
 
-    /// Like [`range`](Self::range), but does not read the records. Records that are in `overlay` can be read once the transaction has committed.
+    /// Like [`range`](Self::range), but does not read the records. Records that are in `overlay` can be read
+    /// once the transaction has committed.
     pub(crate) fn select(
         &self,
         query: &RangeQuery,
@@ -129,7 +134,8 @@ impl Shared {
         Ok(Selected { revision, records, count, more })
     }
 
-    /// Returns the current revision, the versions that match a query, and the handle to their rows. All are obtained under one lock, so a later compaction changes none of them.
+    /// Returns the current revision, the versions that match a query, and the handle to their rows. All are
+    /// obtained under one lock, so a later compaction changes none of them.
     fn pick(
         &self,
         query: &RangeQuery,

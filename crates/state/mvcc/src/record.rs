@@ -55,7 +55,8 @@ pub(crate) struct Header<'a> {
     pub(crate) lease: i64,
 }
 
-/// Whether a row is a bump row, which has no key. A restore that raises the revision writes one, as etcd's restore does. Reads and watches skip it, and the hash includes it.
+/// Whether a row is a bump row, which has no key. A restore that raises the revision writes one, as etcd's
+/// restore does. Reads and watches skip it, and the hash includes it.
 pub(crate) fn is_bump(tombstone: bool, record: &[u8]) -> bool {
     !tombstone && record.is_empty()
 }
@@ -65,7 +66,8 @@ pub(crate) fn is_bump(tombstone: bool, record: &[u8]) -> bool {
 pub(crate) struct Malformed;
 
 impl<'a> Header<'a> {
-    /// Reads the key and the numbers and skips the value. Unknown fields are an error, since no release of etcd or Cairn writes any.
+    /// Reads the key and the numbers and skips the value. Unknown fields are an error, since no release of
+    /// etcd or Cairn writes any.
     pub(crate) fn parse(mut bytes: &'a [u8]) -> Result<Header<'a>, Malformed> {
         let mut header = Header::default();
         while let Some((&tag, rest)) = bytes.split_first() {
@@ -157,7 +159,8 @@ fn put_number(out: &mut impl bytes::BufMut, tag: u8, number: i64) {
     }
 }
 
-/// Decodes a varint and advances `bytes`. It is written by hand because with prost's decoder, [`Header::parse`] needs 12% more instructions for a typical record, and [`value_of`] 23% more.
+/// Decodes a varint and advances `bytes`. It is written by hand because with prost's decoder,
+/// [`Header::parse`] needs 12% more instructions for a typical record, and [`value_of`] 23% more.
 fn take_varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {

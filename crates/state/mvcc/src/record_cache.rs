@@ -1,9 +1,11 @@
 //! A cache of the records that reads of single keys have returned.
 //!
-//! The record of a revision never changes, and the index decides which revision a read sees. So no write or compaction has to
-//! invalidate anything. Only a snapshot of another member replaces the cache, together with the index.
+//! The record of a revision never changes, and the index decides which revision a read sees. So no write or
+//! compaction has to invalidate anything. Only a snapshot of another member replaces the cache, together with
+//! the index.
 //!
-//! The cache is direct-mapped: each revision has one fixed slot in one shard. When a shard exceeds its bytes, the CLOCK algorithm evicts the records that were not read since its hand last passed them.
+//! The cache is direct-mapped: each revision has one fixed slot in one shard. When a shard exceeds its bytes,
+//! the CLOCK algorithm evicts the records that were not read since its hand last passed them.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -72,7 +74,8 @@ impl RecordCache {
         Ok(record)
     }
 
-    /// Calls `take` with the cached record of revision `at`, while the shard is locked. Returns `None` if the record is not cached.
+    /// Calls `take` with the cached record of revision `at`, while the shard is locked. Returns `None` if the
+    /// record is not cached.
     pub(crate) fn visit<T>(&self, at: Revision, take: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let (shard, position) = self.place(at)?;
         let mut shard = shard.lock();

@@ -31,13 +31,16 @@ pub struct PastEvents {
 /// filter.
 const ROWS_PER_CALL: usize = 4_096;
 
-/// Maximum number of bytes that one call reads, rounded up to a whole revision. Rows that the filter rejects count too, except for their long values, which are not read.
+/// Maximum number of bytes that one call reads, rounded up to a whole revision. Rows that the filter rejects
+/// count too, except for their long values, which are not read.
 const BYTES_PER_CALL: usize = 4 << 20;
 
-/// The memory that a listed event needs in addition to its record: the event, its copy in a watcher's queue, and its encoding.
+/// The memory that a listed event needs in addition to its record: the event, its copy in a watcher's queue,
+/// and its encoding.
 const EVENT_BYTES: usize = 2 * size_of::<Event>() + 32;
 
-/// The memory that a packed deletion needs in addition to its record: its offset, and its share of a block's header.
+/// The memory that a packed deletion needs in addition to its record: its offset, and its share of a block's
+/// header.
 const PACKED_BYTES: usize = 8;
 
 impl Store {
@@ -57,8 +60,8 @@ impl Store {
         self.read_piece(from, to, Piece { max_bytes, max_memory: None, ..Piece::default() }, filter)
     }
 
-    /// As [`Store::history`], but never rounds up: the events occupy at most `max_memory` bytes, and few rows are visited.
-    /// If the first revision exceeds that, [`PastEvents::next`] is `from`.
+    /// As [`Store::history`], but never rounds up: the events occupy at most `max_memory` bytes, and few rows
+    /// are visited. If the first revision exceeds that, [`PastEvents::next`] is `from`.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -72,8 +75,9 @@ impl Store {
         self.read_piece(from, to, Piece::short(max_memory), filter)
     }
 
-    /// As [`Store::short_history`] for the keys of `ranges`, but finds their changes by the index and reads no other row.
-    /// `None` if that is slower than reading all rows, or more than about `budget` keys have changed.
+    /// As [`Store::short_history`] for the keys of `ranges`, but finds their changes by the index and reads
+    /// no other row. `None` if that is slower than reading all rows, or more than about `budget` keys have
+    /// changed.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -102,7 +106,8 @@ impl Store {
         piece.finish().map(Some)
     }
 
-    /// Returns the number of rows in a revision ([`Cost::keys`]), and the memory that its events need if they pass the filter ([`Cost::memory`]). Reads no long value.
+    /// Returns the number of rows in a revision ([`Cost::keys`]), and the memory that its events need if they
+    /// pass the filter ([`Cost::memory`]). Reads no long value.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -136,7 +141,8 @@ impl Store {
         Ok((state.current, self.shared.backend.view()?))
     }
 
-    /// Locks the state for reading, or fails if revision `from` is compacted. A later compaction removes nothing from a view that is opened under this lock.
+    /// Locks the state for reading, or fails if revision `from` is compacted. A later compaction removes
+    /// nothing from a view that is opened under this lock.
     fn state_from(&self, from: i64) -> Result<RwLockReadGuard<'_, State>, ReadError> {
         let state = self.shared.state.read();
         if from < state.compact {
@@ -183,10 +189,12 @@ struct Piece {
     chunks: Chunks,
     bytes: usize,
     rows: usize,
-    /// The bytes of all rows that were read, whether or not they passed the filter. `bytes` counts only the records of the events.
+    /// The bytes of all rows that were read, whether or not they passed the filter. `bytes` counts only the
+    /// records of the events.
     read: usize,
     max_bytes: usize,
-    /// The memory that the events need so far. If it exceeds `max_memory`, the revision that is being read is dropped.
+    /// The memory that the events need so far. If it exceeds `max_memory`, the revision that is being read is
+    /// dropped.
     memory: usize,
     max_memory: Option<usize>,
     /// The revision of the last row that was read.
@@ -196,7 +204,8 @@ struct Piece {
 }
 
 impl Piece {
-    /// A piece whose events need at most `max_memory`. It begins no new revision beyond half of that, so that a partly read revision seldom has to be dropped.
+    /// A piece whose events need at most `max_memory`. It begins no new revision beyond half of that, so that
+    /// a partly read revision seldom has to be dropped.
     fn short(max_memory: usize) -> Piece {
         Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() }
     }
@@ -209,7 +218,8 @@ impl Piece {
         Ok(PastEvents { events: self.complete_events, next: self.next })
     }
 
-    /// Adds one row, and breaks when the piece is complete. `record` is `None` if the filter has already rejected the row.
+    /// Adds one row, and breaks when the piece is complete. `record` is `None` if the filter has already
+    /// rejected the row.
     fn row(
         &mut self,
         at: Revision,
@@ -235,7 +245,8 @@ impl Piece {
         if self.malformed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// Whether a piece with a memory limit has passed a hard limit, so that its last revision must be dropped.
+    /// Whether a piece with a memory limit has passed a hard limit, so that its last revision must be
+    /// dropped.
     fn is_exceeded(&self) -> bool {
         let is_long = self.rows > 2 * ROWS_PER_CALL || self.read > 2 * BYTES_PER_CALL;
         self.max_memory.is_some_and(|max_memory| self.memory > max_memory || is_long)

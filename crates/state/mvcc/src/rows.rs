@@ -1,8 +1,11 @@
 //! The handles through which a selection reads its rows, also after a compaction has removed them.
 //!
-//! A selection holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive. Only a compaction or the installation of a snapshot can remove its rows, and both first save a view for the selections that exist ([`RowHandles::retain_view`]).
+//! A selection holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive.
+//! Only a compaction or the installation of a snapshot can remove its rows, and both first save a view for
+//! the selections that exist ([`RowHandles::retain_view`]).
 //!
-//! Every get clones a handle. A reference count that all threads change would limit the rate of gets on many cores, so each thread clones a handle of its own.
+//! Every get clones a handle. A reference count that all threads change would limit the rate of gets on many
+//! cores, so each thread clones a handle of its own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -48,7 +51,8 @@ impl Rows {
         Ok(Fetch::new(view, overlay, &source.record_cache))
     }
 
-    /// Passes the record at a revision to `take` if the cache of records has it, and returns whether it has. This needs no view.
+    /// Passes the record at a revision to `take` if the cache of records has it, and returns whether it has.
+    /// This needs no view.
     pub(crate) fn visit_cached(&self, at: Revision, take: impl FnOnce(&[u8])) -> Result<bool, ReadError> {
         let source = &self.0.0;
         source.backend.begin_read()?;
@@ -82,14 +86,16 @@ impl RowHandles {
         &self.source.record_cache
     }
 
-    /// Saves a view of the current rows for the selections that exist, and makes new handles with `record_cache` for later ones. Call it before rows become removable.
+    /// Saves a view of the current rows for the selections that exist, and makes new handles with
+    /// `record_cache` for later ones. Call it before rows become removable.
     pub(crate) fn retain_view(&mut self, record_cache: Arc<RecordCache>) {
         let later = RowHandles::new(self.source.backend.clone(), record_cache);
         let RowHandles { source, handles } = std::mem::replace(self, later);
         drop(handles);
         // Planted: rows-gone-after-miss.
         if Arc::strong_count(&source) > 1 && !planted::is("rows-gone-after-miss") {
-            // The error of `view` can be ignored: the backend has then failed, and every later read reports that.
+            // The error of `view` can be ignored: the backend has then failed, and every later read reports
+            // that.
             *source.retained.write() = source.backend.view().ok();
         }
     }

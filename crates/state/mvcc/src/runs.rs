@@ -1,6 +1,8 @@
 //! Sorts rows by key, in less memory than the index that is built from them.
 //!
-//! Rows are read by revision. Each batch is sorted and kept as a [`Run`]: keys in order, each without the prefix that it shares with the previous one, and numbers as varints, some 25 bytes a row. [`merge`] then merges all runs, and frees each chunk of a run once it is read, while the index grows.
+//! Rows are read by revision. Each batch is sorted and kept as a [`Run`]: keys in order, each without the
+//! prefix that it shares with the previous one, and numbers as varints, some 25 bytes a row. [`merge`] then
+//! merges all runs, and frees each chunk of a run once it is read, while the index grows.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -15,7 +17,8 @@ use crate::history::Version;
 const BATCH: usize = 1 << 17;
 const BATCH_BYTES: usize = 32 << 20;
 
-/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read. Larger chunks would share the allocator's pages with the rest of their run, so the index could not reuse their memory.
+/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read. Larger chunks would share the
+/// allocator's pages with the rest of their run, so the index could not reuse their memory.
 const CHUNK: usize = 8 << 10;
 
 /// The most bytes of a row without its key: eight varints.
@@ -46,7 +49,8 @@ impl Batch {
         self.rows.len() >= BATCH || self.keys.len() >= BATCH_BYTES
     }
 
-    /// Empties the batch into a run, sorted by key and then by revision. Keys are first compared by the eight bytes after the prefix that all share, and completely only if these are equal.
+    /// Empties the batch into a run, sorted by key and then by revision. Keys are first compared by the eight
+    /// bytes after the prefix that all share, and completely only if these are equal.
     pub(crate) fn sort(&mut self) -> Run {
         let prefix = self.common_prefix();
         let mut order: Vec<(u64, u32)> =
@@ -141,7 +145,8 @@ struct Cursor {
     chunk: Vec<u8>,
     at: usize,
     key: Vec<u8>,
-    /// The first eight bytes of the key after the prefix that all runs share, as a number. It decides most comparisons.
+    /// The first eight bytes of the key after the prefix that all runs share, as a number. It decides most
+    /// comparisons.
     head: u64,
     version: Version,
 }

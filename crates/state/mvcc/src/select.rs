@@ -1,6 +1,7 @@
 //! Selects the versions that match a query, using only the index.
 //!
-//! A selection can have a *budget* of keys to visit, and gives up if it exceeds that. The caller first tries a small budget under the store's lock, and repeats a longer selection on a snapshot of the index.
+//! A selection can have a *budget* of keys to visit, and gives up if it exceeds that. The caller first tries
+//! a small budget under the store's lock, and repeats a longer selection on a snapshot of the index.
 
 use std::ops::ControlFlow;
 
@@ -102,7 +103,8 @@ impl<'a> Source<'a> {
     ) -> bool {
         let own_changes = self.overlay.map(|overlay| overlay.latest_in(range)).unwrap_or_default();
         let mut own_changes = direction.order(own_changes.into_iter());
-        // The closure merges the transaction's changes into the walk. It visits those up to `key` (all that are left for `None`), and returns whether one of them replaces `key` itself.
+        // The closure merges the transaction's changes into the walk. It visits those up to `key` (all that
+        // are left for `None`), and returns whether one of them replaces `key` itself.
         let mut next_own = own_changes.next();
         let mut visit_own_changes_up_to = |key: Option<&[u8]>,
                                            visit: &mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>|
@@ -201,7 +203,8 @@ impl<'a> Source<'a> {
         let (pick, more) = if by_value {
             self.in_key_order(query, KeyOrder { limit: usize::MAX, ..KeyOrder::default() }, budget)?
         } else if query.target() == SortTarget::Key {
-            // A `KeyList` can only walk the index in ascending order, and does not see a transaction's own changes. In all other cases the keys are copied, however many they are.
+            // A `KeyList` can only walk the index in ascending order, and does not see a transaction's own
+            // changes. In all other cases the keys are copied, however many they are.
             let max_copied_bytes =
                 if self.overlay.is_none() && query.is_key_order() { COPIED_BYTES } else { usize::MAX };
             let picker = KeyOrder {
@@ -288,7 +291,8 @@ struct KeyOrder {
     stored: Vec<Stored>,
     records: Records,
     chunks: Chunks,
-    /// The total length of the keys-only records so far. They are copied into `records` only while it is at most `max_copied_bytes`.
+    /// The total length of the keys-only records so far. They are copied into `records` only while it is at
+    /// most `max_copied_bytes`.
     bytes: usize,
     max_copied_bytes: usize,
     lengths: Vec<u32>,

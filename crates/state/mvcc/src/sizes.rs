@@ -3,7 +3,8 @@
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
-/// The keys and versions of a part of the key space, and the bytes of their records: key, value, and the numbers beside them.
+/// The keys and versions of a part of the key space, and the bytes of their records: key, value, and the
+/// numbers beside them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The keys that exist now.

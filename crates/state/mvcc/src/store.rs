@@ -30,14 +30,16 @@ pub struct Writer {
     pub(crate) shared: Arc<Shared>,
     /// The current revision. Only this writer changes it, so it reads it without a lock.
     pub(crate) current: i64,
-    /// The last key that a transaction has searched for in the index, and the result. Kubernetes compares each key before it puts it.
+    /// The last key that a transaction has searched for in the index, and the result. Kubernetes compares
+    /// each key before it puts it.
     pub(crate) last_search: RefCell<(Vec<u8>, Option<Position>)>,
 }
 
 pub(crate) struct Shared {
     pub(crate) backend: Backend,
     pub(crate) state: RwLock<State>,
-    /// Held while a long transaction is added to the index in several steps. Readers that need the index's sums to match a complete revision lock it before `state`.
+    /// Held while a long transaction is added to the index in several steps. Readers that need the index's
+    /// sums to match a complete revision lock it before `state`.
     pub(crate) long_commit: Mutex<()>,
     pub(crate) sweep: Mutex<Sweep>,
     /// The hashes taken before the latest compactions, ascending by revision.
@@ -47,8 +49,8 @@ pub(crate) struct Shared {
 /// The state that changes atomically. A reader takes its revision and a snapshot of the index under one lock,
 /// so it never sees half a transaction.
 ///
-/// Invariants: every version in `index` has `main <= current`, unless `is_committing`; `compact <= current`; every
-/// version that a read at `compact` or later can see is in `index`, and its row is in the backend.
+/// Invariants: every version in `index` has `main <= current`, unless `is_committing`; `compact <= current`;
+/// every version that a read at `compact` or later can see is in `index`, and its row is in the backend.
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) current: i64,
@@ -83,7 +85,8 @@ impl Store {
         IndexedRows { index: state.index.clone(), newest: state.current, bump: state.bump }
     }
 
-    /// Like [`Store::open`], but uses the index in `rows` instead of reading the rows. The backend must have exactly the indexed rows, plus a bump row at `bumped_to` if that is given.
+    /// Like [`Store::open`], but uses the index in `rows` instead of reading the rows. The backend must have
+    /// exactly the indexed rows, plus a bump row at `bumped_to` if that is given.
     ///
     /// # Errors
     /// When the backend cannot be read.
@@ -144,7 +147,8 @@ impl Store {
     }
 }
 
-/// A snapshot from another member that is ready for [`Writer::install`]: it is complete on disk, and its index is built.
+/// A snapshot from another member that is ready for [`Writer::install`]: it is complete on disk, and its
+/// index is built.
 pub struct Prepared<'a> {
     incoming: Incoming<'a>,
     rebuilt: Rebuilt,

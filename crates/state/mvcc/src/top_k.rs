@@ -1,11 +1,14 @@
-//! Top-k selection: a stable sort with a limit, whose memory depends on the limit and not on the number of items.
+//! Top-k selection: a stable sort with a limit, whose memory depends on the limit and not on the number of
+//! items.
 
 use std::cmp::Ordering;
 
-/// The buffer is sorted and truncated when it exceeds twice the limit by this many items. The slack keeps a small limit from causing a sort after every few pushes.
+/// The buffer is sorted and truncated when it exceeds twice the limit by this many items. The slack keeps a
+/// small limit from causing a sort after every few pushes.
 const SLACK: usize = 32;
 
-/// Collects the first `limit` items according to the comparison `order`. Items that compare equal keep the order in which they were pushed.
+/// Collects the first `limit` items according to the comparison `order`. Items that compare equal keep the
+/// order in which they were pushed.
 pub(crate) struct TopK<T, F> {
     items: Vec<T>,
     limit: usize,

@@ -1,4 +1,5 @@
-//! Write transactions. A transaction collects its changes in an overlay. Its commit inserts the rows, adds the versions to the index, and publishes the new revision last.
+//! Write transactions. A transaction collects its changes in an overlay. Its commit inserts the rows, adds
+//! the versions to the index, and publishes the new revision last.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -36,9 +37,11 @@ pub struct Committed {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     overlay: Overlay,
-    /// For each put that has searched the index: its position among the changes, and that of its key in the index.
+    /// For each put that has searched the index: its position among the changes, and that of its key in the
+    /// index.
     positions: SmallVec<[(usize, Position); 1]>,
-    /// The index snapshot from which the keys of long deletions are read on demand. Set once the deleted keys exceed [`COPIED_KEY_BYTES`].
+    /// The index snapshot from which the keys of long deletions are read on demand. Set once the deleted keys
+    /// exceed [`COPIED_KEY_BYTES`].
     index_source: OnceCell<Arc<IndexSource>>,
 }
 
@@ -62,10 +65,12 @@ impl Writer {
 /// How many changes a commit adds to the index before it lets waiting readers have the lock.
 const CHANGES_PER_STEP: usize = 256;
 
-/// How many changes a commit adds before it refreshes the snapshot in [`WriteTxn::index_source`]. Until the refresh, every changed node exists twice.
+/// How many changes a commit adds before it refreshes the snapshot in [`WriteTxn::index_source`]. Until the
+/// refresh, every changed node exists twice.
 const CHANGES_PER_SNAPSHOT: usize = 4_096;
 
-/// The bytes of deleted keys that a transaction copies. Further keys are read from the index when they are needed.
+/// The bytes of deleted keys that a transaction copies. Further keys are read from the index when they are
+/// needed.
 const COPIED_KEY_BYTES: usize = 4 << 20;
 
 impl WriteTxn<'_> {
@@ -111,7 +116,8 @@ impl WriteTxn<'_> {
         self.find(key).0
     }
 
-    /// The metadata of a key if it exists, and its position in the index unless this transaction has changed the key.
+    /// The metadata of a key if it exists, and its position in the index unless this transaction has changed
+    /// the key.
     fn find(&self, key: &[u8]) -> (Option<KeyInfo>, Option<Position>) {
         if let Some(event) = self.overlay.latest(key) {
             return ((!event.tombstone).then(|| event.version().info()), None);
@@ -162,8 +168,8 @@ impl WriteTxn<'_> {
         before
     }
 
-    /// Deletes the existing keys of a range in key order, and returns their number. `deleted` gets each key and its last metadata.
-    /// Deleting nothing is not a change.
+    /// Deletes the existing keys of a range in key order, and returns their number. `deleted` gets each key
+    /// and its last metadata. Deleting nothing is not a change.
     pub fn delete_range(&mut self, range: &KeyRange, mut deleted: impl FnMut(&[u8], KeyInfo)) -> usize {
         if let KeyRange::Key(key) = range {
             let Some(info) = self.lookup(key) else { return 0 };
@@ -181,8 +187,8 @@ impl WriteTxn<'_> {
         })
     }
 
-    /// Deletes those of `keys` that exist, in this order. No key may occur twice. The keys of one lease in ascending order
-    /// need the least memory.
+    /// Deletes those of `keys` that exist, in this order. No key may occur twice. The keys of one lease in
+    /// ascending order need the least memory.
     pub fn delete_keys(&mut self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
         self.delete_all(|txn, delete| {
             for key in keys {
@@ -193,7 +199,9 @@ impl WriteTxn<'_> {
         });
     }
 
-    /// Deletes the keys that `find` reports, and returns their number. `find` gets the transaction and a callback, which it calls for each key. It also passes the key's lease if the deletion selects keys by lease and not by range.
+    /// Deletes the keys that `find` reports, and returns their number. `find` gets the transaction and a
+    /// callback, which it calls for each key. It also passes the key's lease if the deletion selects keys by
+    /// lease and not by range.
     fn delete_all(&mut self, find: impl FnOnce(&Self, &mut dyn FnMut(&[u8], Option<i64>))) -> usize {
         let mut events = Events::default();
         let mut packer = Packer::default();
@@ -251,7 +259,8 @@ impl WriteTxn<'_> {
             }
         }
         if let Some(index_source) = self.index_source.get() {
-            // The final snapshot is taken before the revision is published, so no compaction can have removed the deleted keys from it.
+            // The final snapshot is taken before the revision is published, so no compaction can have removed
+            // the deleted keys from it.
             index_source.advance(&state.index, true);
         }
         (state.current, state.is_committing) = (revision, false);

@@ -1,8 +1,8 @@
 //! Compares `HashKV` with etcd's for the same history.
 //!
 //! Each file of `tests/etcd/` is a history. The values behind the arrows are the answers of etcd 3.7.4: ids
-//! of leases, and hashes. With `UPDATE_GOLDEN=1` the test runs the histories on the etcd in `CAIRN_ETCD_BIN_DIR`, and
-//! rewrites the answers.
+//! of leases, and hashes. With `UPDATE_GOLDEN=1` the test runs the histories on the etcd in
+//! `CAIRN_ETCD_BIN_DIR`, and rewrites the answers.
 //!
 //! ```text
 //! put KEY VALUE [lease=NAME]      delete KEY [END]      txn OP; OP; ...
@@ -49,7 +49,8 @@ fn the_hashes_of_the_last_ten_compactions_are_kept() {
     assert_eq!(kept, Vec::from_iter(11..=20));
 }
 
-/// Every revision is hashed after every step. A second store has the same history, and one more key from its first revision on.
+/// Every revision is hashed after every step. A second store has the same history, and one more key from its
+/// first revision on.
 #[test]
 fn hashes_of_one_history_never_contradict_each_other() {
     let mut changed_hashes = 0;

@@ -32,7 +32,8 @@ fn a_long_deletion_copies_few_keys_and_has_all_of_them_after_a_compaction() {
         seal(&backend, 1, Vec::new());
         backend.flush_all().unwrap();
 
-        // One key is deleted before the others, so that its block differs from the index. Another one is put again.
+        // One key is deleted before the others, so that its block differs from the index. Another one is put
+        // again.
         let first = 9_001;
         let again = 10_001;
         let is_deleted =

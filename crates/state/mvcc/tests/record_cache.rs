@@ -11,7 +11,8 @@ fn query() -> RangeQuery {
     RangeQuery::new(KeyRange::Key("key".into()))
 }
 
-/// A store whose only key has this value at revision 2, after a dropped transaction has read another one there.
+/// A store whose only key has this value at revision 2, after a dropped transaction has read another one
+/// there.
 fn store_with(value: &'static str) -> (Backend, Store, Writer) {
     let backend = Disk::default().open();
     let (store, mut writer, _) = Store::open(backend.clone()).unwrap();

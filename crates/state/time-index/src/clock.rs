@@ -1,8 +1,8 @@
 //! Finds the times that a wrong clock has made unreliable.
 //!
-//! The log gives the true order of states. If a later state has an earlier time, the clock went back, and it was wrong either
-//! before or after that step. The times on both sides are refused, unless one side is the only possible explanation. A wrong
-//! clock that never goes back cannot be detected.
+//! The log gives the true order of states. If a later state has an earlier time, the clock went back, and it
+//! was wrong either before or after that step. The times on both sides are refused, unless one side is the
+//! only possible explanation. A wrong clock that never goes back cannot be detected.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,8 @@ pub struct Period {
     is_inferred: bool,
 }
 
-/// The serialized form of a [`Period`]. A backup's manifest has hundreds of them, so they are stored without field names.
+/// The serialized form of a [`Period`]. A backup's manifest has hundreds of them, so they are stored without
+/// field names.
 type Encoded = (u64, u64, i64, i64, bool);
 
 impl From<Encoded> for Period {
@@ -47,13 +48,15 @@ impl From<Span> for Period {
 }
 
 impl Period {
-    /// If the period was observed, returns its first Raft index, its first second, and the second after its end.
+    /// If the period was observed, returns its first Raft index, its first second, and the second after its
+    /// end.
     pub fn observed(self) -> Option<(u64, i64, i64)> {
         (!self.is_inferred).then_some((self.first, self.from, self.until + 1))
     }
 }
 
-/// Joins consecutive spans into periods. The first span after a break stays a period of its own, since its state may be much older than the break.
+/// Joins consecutive spans into periods. The first span after a break stays a period of its own, since its
+/// state may be much older than the break.
 pub fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
     let mut periods = Vec::new();
     spans.into_iter().for_each(|span| add_span(&mut periods, span));
@@ -109,12 +112,15 @@ impl Run {
     }
 }
 
-/// The run at position `later` begins at a time before the end of the run at `earlier`, so the clock went back between them. Returns the range of times that this makes unreliable, if the step is larger than [`RESOLUTION`].
+/// The run at position `later` begins at a time before the end of the run at `earlier`, so the clock went
+/// back between them. Returns the range of times that this makes unreliable, if the step is larger than
+/// [`RESOLUTION`].
 fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option<(i64, i64)> {
     let before = &runs[earlier];
     let after = &runs[later];
     if before.from - after.until > MAX_UNRELIABLE_SECONDS {
-        // The runs are far apart, so one of them is wrong as a whole. That is the earlier run if its times are still in the future, and otherwise the later run.
+        // The runs are far apart, so one of them is wrong as a whole. That is the earlier run if its times
+        // are still in the future, and otherwise the later run.
         return Some(if before.until > now {
             (before.from, before.until)
         } else {
@@ -126,7 +132,9 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
     if step <= RESOLUTION {
         return None;
     }
-    // A clock that was ahead has jumped forward before the step back, and a clock that was behind jumps forward after it. If there is such a jump, the unreliable range extends to it, since the seconds that it skipped did have writes.
+    // A clock that was ahead has jumped forward before the step back, and a clock that was behind jumps
+    // forward after it. If there is such a jump, the unreliable range extends to it, since the seconds that
+    // it skipped did have writes.
     let is_jump = |(from, to): &(i64, i64)| to - from >= step - RESOLUTION;
     let into_before = earlier.checked_sub(1).map(|at| (runs[at].until, before.from));
     let out_of_after = runs.get(later + 1).map(|next| (after.until, next.from));
@@ -138,7 +146,8 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
         (None, None) => before.from,
     };
     let until = behind_until.map_or(before.until, |(_, until)| until - 2);
-    // The range covers at least the seconds that the clock has repeated, and reaches only a limited time beyond them.
+    // The range covers at least the seconds that the clock has repeated, and reaches only a limited time
+    // beyond them.
     let earliest = back_to.max(before.from) - MAX_UNRELIABLE_SECONDS;
     let latest = before.until.min(after.until) + MAX_UNRELIABLE_SECONDS;
     let first = from.min(back_to).max(earliest);
@@ -146,7 +155,8 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
     Some((first - 1, last + 1))
 }
 
-/// The periods that the members' clocks have recorded for one log, and the times that are unreliable because these periods contradict each other.
+/// The periods that the members' clocks have recorded for one log, and the times that are unreliable because
+/// these periods contradict each other.
 #[derive(Debug)]
 pub struct ClockHistory {
     observed: Vec<Period>,
@@ -176,7 +186,8 @@ impl ClockHistory {
         self.unreliable.iter().copied().find(|(from, until)| (*from..=*until).contains(&time))
     }
 
-    /// Whether an inferred span is in the past, and fits between the states before and after it. A span that only results from a jump of the clock does not fit.
+    /// Whether an inferred span is in the past, and fits between the states before and after it. A span that
+    /// only results from a jump of the clock does not fit.
     pub fn admits(&self, span: impl Into<Period>) -> bool {
         let span: Period = span.into();
         let contradicts = |other: &Period| {

@@ -1,8 +1,12 @@
 //! The format of the file `moments`, which stores the samples, and the schedule by which it is written.
 //!
-//! The file is not synced while it grows. Damage is logged and makes times unknown, but never prevents a start. Each sample has its own checksum, so a torn end is ignored. A sample of an entry that the log does not have is ignored too: the directory may have been rolled back, or the disk may have lost unsynced entries. At each start the file is rewritten with the remaining samples.
+//! The file is not synced while it grows. Damage is logged and makes times unknown, but never prevents a
+//! start. Each sample has its own checksum, so a torn end is ignored. A sample of an entry that the log does
+//! not have is ignored too: the directory may have been rolled back, or the disk may have lost unsynced
+//! entries. At each start the file is rewritten with the remaining samples.
 //!
-//! The format has no flag for a merged sample. Such a sample is marked by a second sample with the same state and time that follows it.
+//! The format has no flag for a merged sample. Such a sample is marked by a second sample with the same state
+//! and time that follows it.
 
 use std::time::Duration;
 
@@ -17,10 +21,13 @@ const FORMAT: &[u8; 8] = b"moments1";
 /// The length of an encoded sample: four numbers and a checksum.
 const SAMPLE_BYTES: usize = 36;
 
-/// The shortest and the longest interval at which an idle member records that its state is still current. Between these limits the interval is an eighth of the process's age, so a crash loses at most that share of its uptime.
+/// The shortest and the longest interval at which an idle member records that its state is still current.
+/// Between these limits the interval is an eighth of the process's age, so a crash loses at most that share
+/// of its uptime.
 const IDLE_SAMPLE_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3_600));
 
-/// After a rewrite, the next rewrite waits this long per sample in the file. That bounds the cost of frequent gaps.
+/// After a rewrite, the next rewrite waits this long per sample in the file. That bounds the cost of frequent
+/// gaps.
 const REWRITE_PAUSE: Duration = Duration::from_millis(10);
 
 /// What to write to the file.
@@ -32,7 +39,8 @@ pub enum Write {
     Replace(Vec<u8>),
 }
 
-/// Decides what to write to the file, and when. The caller does the I/O. All `Duration`s here count from the start of the process.
+/// Decides what to write to the file, and when. The caller does the I/O. All `Duration`s here count from the
+/// start of the process.
 #[derive(Debug)]
 pub struct Journal {
     head: [u8; HEADER_BYTES],
@@ -60,11 +68,13 @@ impl Journal {
         }
     }
 
-    /// Loads the samples in `bytes`, the file from before a restart. `last` is the index of the last entry in the log. Returns false if the file is damaged.
+    /// Loads the samples in `bytes`, the file from before a restart. `last` is the index of the last entry in
+    /// the log. Returns false if the file is damaged.
     pub fn restore(&self, time_index: &TimeIndex, bytes: &[u8], last: u64) -> bool {
         let mut samples = bytes.strip_prefix(&self.head).map_or_else(Vec::new, |samples| read(samples, last));
         let end = samples.pop();
-        // Samples that only repeat an idle state are dropped, because the next sample also shows how long that state was current. The last sample is kept.
+        // Samples that only repeat an idle state are dropped, because the next sample also shows how long
+        // that state was current. The last sample is kept.
         samples
             .dedup_by(|sample, before| sample.moment.index == before.moment.index && sample.is_continuous());
         samples.extend(end);
@@ -76,7 +86,8 @@ impl Journal {
         !is_damaged(bytes, &self.head)
     }
 
-    /// Schedules a rewrite of the file, not before `time`. Call it when samples were received from another member, or a write has failed.
+    /// Schedules a rewrite of the file, not before `time`. Call it when samples were received from another
+    /// member, or a write has failed.
     pub fn rewrite_from(&mut self, time: Duration) {
         (self.is_outdated, self.rewrite_at) = (true, self.rewrite_at.max(time));
     }
@@ -92,7 +103,8 @@ impl Journal {
         self.is_outdated && now >= self.rewrite_at
     }
 
-    /// Returns the write that brings the file up to date. `current_second` is the current Unix second; its sample may still change, and is left out.
+    /// Returns the write that brings the file up to date. `current_second` is the current Unix second; its
+    /// sample may still change, and is left out.
     pub fn next_write(&mut self, time_index: &TimeIndex, now: Duration, current_second: i64) -> Write {
         let mut map = time_index.map.lock();
         let mut recorder = time_index.recorder.lock();
@@ -105,7 +117,8 @@ impl Journal {
         if is_whole {
             samples = map.samples()[..map.samples().len() - usize::from(open.is_some())].to_vec();
         }
-        // The idle sample is dated a few seconds back, because the last seconds are withdrawn if the member turns out to have lagged.
+        // The idle sample is dated a few seconds back, because the last seconds are withdrawn if the member
+        // turns out to have lagged.
         let time = map.present.current_at - RESOLUTION;
         let idle = map.samples().last().filter(|last| open.is_none() && last.moment.time < time);
         samples.extend(idle.map(|last| Sample::new(Moment { time, ..last.moment }, time)));
@@ -123,10 +136,12 @@ impl Journal {
     }
 }
 
-/// Whether the file is damaged in a way that no crash explains. A crash may truncate the samples, or leave zeros at the end.
+/// Whether the file is damaged in a way that no crash explains. A crash may truncate the samples, or leave
+/// zeros at the end.
 fn is_damaged(bytes: &[u8], head: &[u8; HEADER_BYTES]) -> bool {
     let Some((found, samples)) = bytes.split_at_checked(HEADER_BYTES) else { return true };
-    // The IDs in the header have no checksum. The file of another member or cluster differs in nearly all bytes of an ID, so a difference in only a few bytes is corruption.
+    // The IDs in the header have no checksum. The file of another member or cluster differs in nearly all
+    // bytes of an ID, so a difference in only a few bytes is corruption.
     let differences = found.iter().zip(head).filter(|(found, expected)| found != expected).count();
     let written = samples.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     !found.starts_with(FORMAT)
@@ -134,7 +149,8 @@ fn is_damaged(bytes: &[u8], head: &[u8; HEADER_BYTES]) -> bool {
         || samples[..written].chunks_exact(SAMPLE_BYTES).any(|sample| decode(sample).is_none())
 }
 
-/// Decodes the samples up to the first that is damaged, out of order, or of an entry after `last`. Their times may be in any order, since a clock may have been wrong.
+/// Decodes the samples up to the first that is damaged, out of order, or of an entry after `last`. Their
+/// times may be in any order, since a clock may have been wrong.
 pub(crate) fn read(bytes: &[u8], last: u64) -> Vec<Sample> {
     let mut samples: Vec<Sample> = Vec::new();
     for sample in bytes.chunks_exact(SAMPLE_BYTES).map_while(decode) {
@@ -151,7 +167,8 @@ pub(crate) fn read(bytes: &[u8], last: u64) -> Vec<Sample> {
             _ => samples.push(sample),
         }
     }
-    // Releases up to 0.4.0 merged their older samples by the minute without marking them. In a file without marks, short gaps among the older samples are therefore treated as merges.
+    // Releases up to 0.4.0 merged their older samples by the minute without marking them. In a file without
+    // marks, short gaps among the older samples are therefore treated as merges.
     if !samples.iter().any(|sample| sample.is_merged) {
         for sample in samples.iter_mut().rev().skip(UNMERGED_SAMPLES) {
             sample.is_merged = sample.ends_gap() && sample.uncertainty() <= ABOUT_A_MINUTE;

@@ -1,10 +1,18 @@
-//! The map between wall-clock times and revisions. Log entries have no timestamps, so every member samples its state while it applies them.
+//! The map between wall-clock times and revisions. Log entries have no timestamps, so every member samples
+//! its state while it applies them.
 //!
-//! A [`Moment`] is a point in time: a state (Raft index and revision) with its timestamp. A *sample* has the last state that the member saw during one second. A queried time means the instant at which that second begins, so its state never includes a later write.
+//! A [`Moment`] is a point in time: a state (Raft index and revision) with its timestamp. A *sample* has the
+//! last state that the member saw during one second. A queried time means the instant at which that second
+//! begins, so its state never includes a later write.
 //!
-//! Samples are in the order of the log. The map also records its *gaps*, for which it has no data: the member was down, paused, without a leader or lagging. Times in a gap are refused until another member supplies them (`sharing`). So are the times that `clock` finds unreliable. A time is *observed* if a member was running and up to date then. It is *inferred* if it lies in a gap with the same revision at both ends.
+//! Samples are in the order of the log. The map also records its *gaps*, for which it has no data: the member
+//! was down, paused, without a leader or lagging. Times in a gap are refused until another member supplies
+//! them (`sharing`). So are the times that `clock` finds unreliable. A time is *observed* if a member was
+//! running and up to date then. It is *inferred* if it lies in a gap with the same revision at both ends.
 //!
-//! Old samples are merged, or *thinned* (`map`), and their times are then rounded down. Retention periods never compare a sample with the clock: they count *uptime*, the seconds that were observed. Downtime and jumps of the clock are gaps, so they age nothing.
+//! Old samples are merged, or *thinned* (`map`), and their times are then rounded down. Retention periods
+//! never compare a sample with the clock: they count *uptime*, the seconds that were observed. Downtime and
+//! jumps of the clock are gaps, so they age nothing.
 //!
 //! ```text
 //!   apply, ticks ──▶ recorder ──▶ map ──▶ log, undo, compaction, backups
@@ -44,7 +52,8 @@ pub fn time_text(time: i64) -> String {
     time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
 }
 
-/// One member's map between times and revisions. Recording locks only the recorder, so it never waits for a search.
+/// One member's map between times and revisions. Recording locks only the recorder, so it never waits for a
+/// search.
 #[derive(Debug, Default)]
 pub struct TimeIndex {
     /// If both locks are needed, `map` is locked before `recorder`.
@@ -54,19 +63,22 @@ pub struct TimeIndex {
 
 /// Recording.
 impl TimeIndex {
-    /// Records the state after an applied entry. It is called for every entry, so it does as little as possible.
+    /// Records the state after an applied entry. It is called for every entry, so it does as little as
+    /// possible.
     pub fn applied(&self, index: u64, revision: i64) {
         let mut recorder = self.recorder.lock();
         recorder.present.newest = (index, revision);
         recorder.revisions.record(index, revision);
     }
 
-    /// Suspends sampling, because this member may now apply entries that were written long before. Call it when the member starts or has no leader.
+    /// Suspends sampling, because this member may now apply entries that were written long before. Call it
+    /// when the member starts or has no leader.
     pub fn fall_behind(&self) {
         self.recorder.lock().present.is_behind = true;
     }
 
-    /// Records that this member has applied all that was committed before `time`. Sampling stops unless this is called every second. `None` is for a member that is alone, and so cannot lag.
+    /// Records that this member has applied all that was committed before `time`. Sampling stops unless this
+    /// is called every second. `None` is for a member that is alone, and so cannot lag.
     pub fn confirm(&self, time: Option<i64>) {
         self.recorder.lock().confirmed_at = time;
     }
@@ -93,7 +105,8 @@ impl TimeIndex {
         }
     }
 
-    /// Records a last sample at shutdown, even if nothing has changed, so that the next process knows how long the state was current.
+    /// Records a last sample at shutdown, even if nothing has changed, so that the next process knows how
+    /// long the state was current.
     pub fn close(&self, time: i64) {
         let mut recorder = self.recorder.lock();
         if recorder.read_clock(time) && !recorder.present.is_behind {
@@ -115,7 +128,8 @@ impl TimeIndex {
 
 /// Searching.
 impl TimeIndex {
-    /// The state at the beginning of the second `time`, or an earlier state if the samples of that time were thinned.
+    /// The state at the beginning of the second `time`, or an earlier state if the samples of that time were
+    /// thinned.
     ///
     /// # Errors
     /// The state at that time is not known. The error has the nearest known times before and after it.
@@ -139,7 +153,8 @@ impl TimeIndex {
         self.map().samples().first().map(|first| first.moment)
     }
 
-    /// The first state at or after entry `index` whose revision is known, but no later than `upto`. It gets the time of the first sample that includes it.
+    /// The first state at or after entry `index` whose revision is known, but no later than `upto`. It gets
+    /// the time of the first sample that includes it.
     pub fn first_known(&self, index: u64, upto: Moment) -> Moment {
         let map = self.map();
         let next = map.samples().get(map.samples().partition_point(|sample| sample.moment.index < index));

@@ -7,7 +7,9 @@ use crate::sample::{Moment, Sample, Span};
 /// The most samples that are kept.
 pub const KEPT: usize = 100_000;
 
-/// The tiers of thinning, as `(count, seconds)`: samples that are older than the newest `count` are merged into one per `seconds`. With a write in each second, 13 hours are known to the second, 20 days to the minute, a year to the hour, and ten years to the day.
+/// The tiers of thinning, as `(count, seconds)`: samples that are older than the newest `count` are merged
+/// into one per `seconds`. With a write in each second, 13 hours are known to the second, 20 days to the
+/// minute, a year to the hour, and ten years to the day.
 const TIERS: [(usize, i64); 3] = [(UNMERGED_SAMPLES, 60), (80_000, 3_600), (90_000, 86_400)];
 pub(crate) const UNMERGED_SAMPLES: usize = KEPT / 2;
 
@@ -139,7 +141,8 @@ impl Map {
         let Present { current_at: now, is_behind, .. } = self.present;
         let at = self.samples.partition_point(|sample| sample.moment.revision < revision);
         let Some(sample) = self.samples.get(at).copied() else {
-            // The revision is newer than all samples, so it was written in the current second, unless this member lags.
+            // The revision is newer than all samples, so it was written in the current second, unless this
+            // member lags.
             return (!is_behind && now > 0).then_some(now);
         };
         // The analysis of the clock is cached, because a caller queries many revisions in a row.
@@ -161,7 +164,8 @@ impl Map {
         closed.filter(|span| !span.is_inferred || !self.has_observed(span.from, span.until)).chain(open)
     }
 
-    /// Whether any second from `from` to `until` was observed. If that is true of the seconds of a gap, the gap only results from a jump of the clock.
+    /// Whether any second from `from` to `until` was observed. If that is true of the seconds of a gap, the
+    /// gap only results from a jump of the clock.
     pub(crate) fn has_observed(&self, from: i64, until: i64) -> bool {
         let open = self.samples.last().map(|last| last.span(self.present.current_at).into());
         let mut observed = self.periods.iter().copied().chain(open).filter_map(Period::observed);
@@ -171,7 +175,8 @@ impl Map {
     fn clock_history(&self) -> ClockHistory {
         let Present { current_at, clock, .. } = self.present;
         let mut periods = self.periods.clone();
-        // The last sample is included even if it is of the current second, since it may show that the clock went back.
+        // The last sample is included even if it is of the current second, since it may show that the clock
+        // went back.
         if let Some(last) = self.samples.last() {
             add_span(&mut periods, last.span(current_at));
         }

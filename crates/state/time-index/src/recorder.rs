@@ -1,9 +1,11 @@
-//! Records the samples. The apply thread and Raft's ticks wait for the recorder's lock, so each operation must run in constant time.
+//! Records the samples. The apply thread and Raft's ticks wait for the recorder's lock, so each operation
+//! must run in constant time.
 
 use crate::revisions::Revisions;
 use crate::sample::{Moment, Sample};
 
-/// A step of more seconds than this between two readings of the clock means that the process was paused or the clock was set.
+/// A step of more seconds than this between two readings of the clock means that the process was paused or
+/// the clock was set.
 const JUMP: i64 = 5;
 
 /// For how many seconds after a [`crate::TimeIndex::confirm`] a member counts as up to date.
@@ -37,14 +39,16 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Checks a reading of the clock. Returns false if no sample may be recorded with it, because the clock has jumped or the member may lag.
+    /// Checks a reading of the clock. Returns false if no sample may be recorded with it, because the clock
+    /// has jumped or the member may lag.
     pub(crate) fn read_clock(&mut self, time: i64) -> bool {
         // Two threads read the clock, so readings may arrive out of order by a second.
         let step = self.present.clock.replace(time).map_or(0, |before| time - before);
         let is_steady = (-1..=JUMP).contains(&step);
         let went_back = time < self.present.current_at - 1;
         if let Some(confirmed) = self.confirmed_at.filter(|confirmed| time > confirmed + CONFIRMED_FOR) {
-            // The last confirmation is too old, so entries may have been in transit since then. The seconds after it are withdrawn.
+            // The last confirmation is too old, so entries may have been in transit since then. The seconds
+            // after it are withdrawn.
             let sampled_at = self.recent.last().map_or(0, |last| last.moment.time);
             self.present.current_at = self.present.current_at.min(confirmed.max(sampled_at));
             self.present.is_behind = true;
@@ -54,14 +58,17 @@ impl Recorder {
         is_steady && (went_back || time >= self.present.current_at)
     }
 
-    /// Samples the newest state at `time`. An unchanged state gets a new sample only with `even_if_unchanged`.
+    /// Samples the newest state at `time`. An unchanged state gets a new sample only with
+    /// `even_if_unchanged`.
     pub(crate) fn record(&mut self, time: i64, even_if_unchanged: bool) {
         let (index, revision) = self.present.newest;
         let moment = Moment { time, index, revision };
         match self.recent.last_mut() {
-            // The member is still replaying the entries up to the last sample, which is from before the restart.
+            // The member is still replaying the entries up to the last sample, which is from before the
+            // restart.
             Some(last) if last.moment.index > index => return,
-            // Within one second, the last sample is updated in place. The exception is a sample that ends a gap: the later entries of its second have a known time, so they get a new sample.
+            // Within one second, the last sample is updated in place. The exception is a sample that ends a
+            // gap: the later entries of its second have a known time, so they get a new sample.
             Some(last)
                 if last.moment.time == time
                     && self.present.current_at == time

@@ -1,4 +1,6 @@
-//! The revision after each of the recently applied entries. An incremental backup can end only at an entry whose revision is known. The samples alone are too coarse for that, since one second may have hundreds of megabytes of entries.
+//! The revision after each of the recently applied entries. An incremental backup can end only at an entry
+//! whose revision is known. The samples alone are too coarse for that, since one second may have hundreds of
+//! megabytes of entries.
 
 use std::collections::VecDeque;
 
@@ -38,7 +40,8 @@ impl Revisions {
                     run.last = index;
                     return;
                 }
-                // The index has gone back, or has another revision now, so the state was replaced and the recorded runs are invalid.
+                // The index has gone back, or has another revision now, so the state was replaced and the
+                // recorded runs are invalid.
                 (None | Some(0), _) => self.0.clear(),
                 _ => {}
             }

@@ -1,4 +1,5 @@
-//! The basic values of the time index: a state with its time, the span in which a state was current, and a sample.
+//! The basic values of the time index: a state with its time, the span in which a state was current, and a
+//! sample.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -57,14 +58,17 @@ impl Span {
     }
 }
 
-/// A state as one member has recorded it, with what that member knows about the time since its previous sample.
+/// A state as one member has recorded it, with what that member knows about the time since its previous
+/// sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
     /// The state, and the second in which it was current.
     pub moment: Moment,
-    /// The earliest time at which the entries since the previous sample can have been written. It is later than the sample's own time if the clock went back.
+    /// The earliest time at which the entries since the previous sample can have been written. It is later
+    /// than the sample's own time if the clock went back.
     pub since: i64,
-    /// Whether this sample replaces several thinned ones. The time from `since` on was then observed, however long it is.
+    /// Whether this sample replaces several thinned ones. The time from `since` on was then observed, however
+    /// long it is.
     pub is_merged: bool,
 }
 
@@ -73,7 +77,8 @@ impl Sample {
         Sample { moment, since, is_merged: false }
     }
 
-    /// The length of the period in which the sample's entries were written, in seconds; `i64::MAX` if the clock went back.
+    /// The length of the period in which the sample's entries were written, in seconds; `i64::MAX` if the
+    /// clock went back.
     pub(crate) fn uncertainty(&self) -> i64 {
         if self.since > self.moment.time { i64::MAX } else { self.moment.time - self.since }
     }
@@ -99,7 +104,8 @@ impl Sample {
         Span::observed(Moment { time, ..self.moment }, until.max(time))
     }
 
-    /// The spans in which this sample's state was current, given the next sample: the observed span, and an inferred span across a gap if the revision is the same after it.
+    /// The spans in which this sample's state was current, given the next sample: the observed span, and an
+    /// inferred span across a gap if the revision is the same after it.
     pub(crate) fn spans(&self, next: &Sample) -> impl Iterator<Item = Span> + use<> {
         let end = next.moment.time;
         let observed = self.span(if next.is_merged { next.since } else { next.observed_until() });

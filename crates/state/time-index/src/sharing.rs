@@ -1,12 +1,15 @@
-//! Fills the gaps in one member's map from the map of another member with the same log, so that times survive the member that observed them.
+//! Fills the gaps in one member's map from the map of another member with the same log, so that times survive
+//! the member that observed them.
 //!
-//! A gap lies before a sample: before the first sample, or before one that follows an absence. What a member has observed itself is never changed.
+//! A gap lies before a sample: before the first sample, or before one that follows an absence. What a member
+//! has observed itself is never changed.
 
 use crate::sample::{Moment, RESOLUTION, Sample};
 use crate::{TimeIndex, file};
 
 impl TimeIndex {
-    /// Encodes the samples that date the entries after `index`, for another member's [`TimeIndex::inherit`]. A final sentinel sample marks the time up to which this member's knowledge reaches.
+    /// Encodes the samples that date the entries after `index`, for another member's [`TimeIndex::inherit`].
+    /// A final sentinel sample marks the time up to which this member's knowledge reaches.
     pub fn share(&self, index: u64) -> Vec<u8> {
         let map = self.map();
         let from = map.samples().partition_point(|sample| sample.moment.index < index).saturating_sub(1);
@@ -25,7 +28,8 @@ impl TimeIndex {
         for &own in map.samples() {
             let known = merged.len();
             let mut since = if own.ends_gap() { fill(&mut merged, own, &theirs) } else { own.since };
-            // If this member has already observed the gap's seconds, a jump of its clock caused the gap. Filling it would count the skipped seconds as uptime, so it is left open.
+            // If this member has already observed the gap's seconds, a jump of its clock caused the gap.
+            // Filling it would count the skipped seconds as uptime, so it is left open.
             if (since != own.since || merged.len() > known)
                 && map.has_observed(own.since + RESOLUTION, own.moment.time)
             {
@@ -47,7 +51,8 @@ fn precedes(one: Moment, other: Moment) -> bool {
     one.index <= other.index && one.revision <= other.revision && one.time <= other.time
 }
 
-/// Fills the gap before `own`: appends the samples of `theirs` that lie between the last sample of `merged` and `own`. Returns the new [`Sample::since`] of `own`.
+/// Fills the gap before `own`: appends the samples of `theirs` that lie between the last sample of `merged`
+/// and `own`. Returns the new [`Sample::since`] of `own`.
 fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
     let mut last = merged.last().map(|sample| sample.moment).unwrap_or_default();
     let between = last.index + 1..own.moment.index;
@@ -58,7 +63,8 @@ fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
     let mut known_until = own.since;
     for at in position(last.index)..theirs.len().min(position(own.moment.index + 1) + 1) {
         let sample = theirs[at];
-        // The `since` of their sample can be trusted only if their previous sample connects to what is known here.
+        // The `since` of their sample can be trusted only if their previous sample connects to what is known
+        // here.
         let continues = theirs[..at].last().is_some_and(|before| {
             before.moment.index <= last.index && before.moment.time <= known_until + RESOLUTION
         });

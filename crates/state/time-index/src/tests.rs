@@ -126,7 +126,8 @@ fn a_clock_that_was_far_ahead_for_a_while_leaves_nothing() {
     }
 }
 
-/// One start with a wrong clock between two with a right one, for all combinations of error, length and downtime.
+/// One start with a wrong clock between two with a right one, for all combinations of error, length and
+/// downtime.
 #[test]
 fn a_start_with_a_wrong_clock_gives_no_wrong_revision() {
     const BEGIN: i64 = 100_000_000;

@@ -1,6 +1,10 @@
 //! Bursts of progress notifications after a progress request.
 //!
-//! Kubernetes serves a GET from its watch cache once the watch has reached the current revision, and requests progress at most every 100 ms. So for a short time after a request, the stream's watchers with `progress_notify` get a notification whenever the revision has moved. That period is a *burst*, and one notification to each such watcher is a *round*. The guarantees of the module `progress` apply to these notifications too.
+//! Kubernetes serves a GET from its watch cache once the watch has reached the current revision, and requests
+//! progress at most every 100 ms. So for a short time after a request, the stream's watchers with
+//! `progress_notify` get a notification whenever the revision has moved. That period is a *burst*, and one
+//! notification to each such watcher is a *round*. The guarantees of the module `progress` apply to these
+//! notifications too.
 
 use std::time::Duration;
 
@@ -12,13 +16,15 @@ use crate::stream::Item;
 const LENGTH: Duration = Duration::from_millis(150);
 /// The shortest time between two rounds of notifications of a stream.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The pause between rounds is at least this long per watcher, so that a stream with very many watchers cannot keep its thread busy.
+/// The pause between rounds is at least this long per watcher, so that a stream with very many watchers
+/// cannot keep its thread busy.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(10);
 
 /// The burst of one stream.
 #[derive(Debug)]
 pub(crate) struct Burst {
-    /// When the burst ends. `None` until the first [`Hub::send_bursts`] after a request, because only that call is given the time.
+    /// When the burst ends. `None` until the first [`Hub::send_bursts`] after a request, because only that
+    /// call is given the time.
     ends: Option<Duration>,
     /// No round begins before this time.
     pause_ends: Duration,
@@ -27,7 +33,8 @@ pub(crate) struct Burst {
 }
 
 impl Hub {
-    /// Begins or extends the burst of a stream whose progress request gets its response at `revision` or later.
+    /// Begins or extends the burst of a stream whose progress request gets its response at `revision` or
+    /// later.
     pub(crate) fn begin_burst(&mut self, stream: Key, revision: i64) {
         if self.subs.options.progress_bursts && self.subs.streams[stream].notify_watchers > 0 {
             let pause_ends = self.bursts.get(&stream).map_or(Duration::ZERO, |burst| burst.pause_ends);
@@ -40,7 +47,8 @@ impl Hub {
         !self.bursts.is_empty()
     }
 
-    /// Queues the notifications that are due. Call it after requests and batches, and at the time that it returns.
+    /// Queues the notifications that are due. Call it after requests and batches, and at the time that it
+    /// returns.
     pub fn send_bursts(&mut self, now: Duration) -> Option<Duration> {
         let mut bursts = std::mem::take(&mut self.bursts);
         bursts.retain(|_, burst| now < *burst.ends.get_or_insert(now + LENGTH));
@@ -60,7 +68,8 @@ impl Hub {
         next
     }
 
-    /// Notifies the watchers of a stream. Returns false if the round must be repeated, because a watcher has not reached the hub's revision or the stream cannot accept notifications now.
+    /// Notifies the watchers of a stream. Returns false if the round must be repeated, because a watcher has
+    /// not reached the hub's revision or the stream cannot accept notifications now.
     fn send_round(&mut self, stream: Key) -> bool {
         let open = &self.subs.streams[stream];
         if !open.accepts_notifications(self.revision) {

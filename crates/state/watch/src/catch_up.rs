@@ -1,6 +1,7 @@
 //! Reads history for the unsynced watchers of one stream, in bounded steps.
 //!
-//! A *group* is the unsynced watchers of a stream that need the same revision next, which is the group's *position*. Each step advances one group.
+//! A *group* is the unsynced watchers of a stream that need the same revision next, which is the group's
+//! *position*. Each step advances one group.
 
 use crate::arena::Key;
 use crate::deferred::Reason;
@@ -14,7 +15,8 @@ use crate::unsynced::CatchUpGroup;
 const MAX_SPAN: i64 = 1 << 16;
 
 impl Hub {
-    /// Performs one step: reads the next revisions for one group of the stream, and for all groups whose position is among these revisions.
+    /// Performs one step: reads the next revisions for one group of the stream, and for all groups whose
+    /// position is among these revisions.
     ///
     /// # Errors
     /// When history cannot be read. Nothing has changed then, and the step can be repeated.
@@ -43,7 +45,8 @@ impl Hub {
             Ok(_) => {
                 return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
             }
-            // A compaction has happened since the step began. The watchers that needed the compacted revisions are canceled, and the others continue with the next step.
+            // A compaction has happened since the step began. The watchers that needed the compacted
+            // revisions are canceled, and the others continue with the next step.
             Err(HistoryError::Compacted(revision)) if revision > from => {
                 self.subs.cancel_compacted(stream, revision);
             }
@@ -52,7 +55,9 @@ impl Hub {
         Ok(())
     }
 
-    /// Finds the next events of a group through the index, if its keys seldom change, however many revisions lie between the events. Without this, every stream would scan the whole history after a restart. `None` if a scan is cheaper.
+    /// Finds the next events of a group through the index, if its keys seldom change, however many revisions
+    /// lie between the events. Without this, every stream would scan the whole history after a restart.
+    /// `None` if a scan is cheaper.
     fn find_by_index(
         &self,
         stream: Key,
@@ -70,7 +75,8 @@ impl Hub {
         history.rare_events(&ranges, group.position..=self.revision, memory, options.step_keys)
     }
 
-    /// Scans all rows of the next revisions for a group. Groups whose position is among these revisions are merged into it first.
+    /// Scans all rows of the next revisions for a group. Groups whose position is among these revisions are
+    /// merged into it first.
     fn scan(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<Chunk, HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
         let to = self.revision.min(from.saturating_add(self.span - 1));
@@ -92,7 +98,8 @@ impl Hub {
         Ok(chunk)
     }
 
-    /// Adapts the number of revisions per step, so that a step reads about `step_rows` rows. The last step requested `requested` revisions, and read `read` of them with `rows` rows.
+    /// Adapts the number of revisions per step, so that a step reads about `step_rows` rows. The last step
+    /// requested `requested` revisions, and read `read` of them with `rows` rows.
     fn adapt_span(&mut self, rows: usize, read: i64, requested: i64) {
         let rows = i64::try_from(rows).unwrap_or(i64::MAX);
         let target = i64::try_from(self.subs.options.step_rows).unwrap_or(i64::MAX);
@@ -105,7 +112,8 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Queues the events that were read for a group, and advances the group past them. If that passes `revision`, the hub's current one, its watchers become synced.
+    /// Queues the events that were read for a group, and advances the group past them. If that passes
+    /// `revision`, the hub's current one, its watchers become synced.
     pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk, revision: i64) {
         self.deliver_to_group(stream, key, chunk);
         if chunk.next > revision {

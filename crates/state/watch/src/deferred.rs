@@ -1,7 +1,9 @@
-//! Steps through history that the hub leaves to its caller, who reads them on another thread and returns their events.
+//! Steps through history that the hub leaves to its caller, who reads them on another thread and returns
+//! their events.
 //!
-//! A step is deferred if it would wait for the disk, or if its first revision exceeds the stream's [limit](Hub::limit_steps), such as
-//! the deletion of a million keys. A response has whole revisions, so the caller measures such a revision and reserves its memory.
+//! A step is deferred if it would wait for the disk, or if its first revision exceeds the stream's
+//! [limit](Hub::limit_steps), such as the deletion of a million keys. A response has whole revisions, so the
+//! caller measures such a revision and reserves its memory.
 
 use api::key_range::KeyRange;
 use mvcc::{ReadError, Store};
@@ -36,7 +38,8 @@ impl DeferredStep {
         self.reason == Reason::Long
     }
 
-    /// Reads events that occupy at most `max_memory` bytes. None if the first revision is longer, or compacted.
+    /// Reads events that occupy at most `max_memory` bytes. None if the first revision is longer, or
+    /// compacted.
     ///
     /// # Errors
     /// When history cannot be read.
@@ -62,7 +65,8 @@ impl DeferredStep {
         }
     }
 
-    /// The keys that are visited to read the first revision, and the memory that its events occupy until they are sent.
+    /// The keys that are visited to read the first revision, and the memory that its events occupy until they
+    /// are sent.
     ///
     /// # Errors
     /// When history cannot be read.
@@ -74,7 +78,8 @@ impl DeferredStep {
         }
     }
 
-    /// Reads the events of the first revision. None if it was compacted meanwhile: the next step cancels its watchers.
+    /// Reads the events of the first revision. None if it was compacted meanwhile: the next step cancels its
+    /// watchers.
     ///
     /// # Errors
     /// When history cannot be read.
@@ -103,7 +108,8 @@ impl Hub {
         }
     }
 
-    /// Returns the stream's last step, if it was deferred. The caller must create no watcher on the stream until it has called [`Hub::supply`].
+    /// Returns the stream's last step, if it was deferred. The caller must create no watcher on the stream
+    /// until it has called [`Hub::supply`].
     pub fn take_deferred_step(&mut self, stream: StreamId) -> Option<DeferredStep> {
         let open = self.subs.streams.get_mut(stream.0)?;
         let (group, reason) = open.deferred.take()?;

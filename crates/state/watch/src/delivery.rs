@@ -15,7 +15,8 @@ const PACKED_OVERHEAD: usize = 24;
 /// The memory of one of a delivery's [revisions](Delivery::revisions), in addition to its encoding.
 const REVISION_BYTES: usize = size_of::<Delivery>() + size_of::<Events>() + size_of::<mvcc::Event>();
 
-/// The most bytes of previous pairs that a delivery from history keeps in memory. The limit is low because no other stream shares such a delivery.
+/// The most bytes of previous pairs that a delivery from history keeps in memory. The limit is low because no
+/// other stream shares such a delivery.
 const HISTORY_PREVIOUS: usize = 16 << 10;
 
 /// The events of some complete revisions for the watchers that match the same events of a batch.
@@ -29,14 +30,16 @@ pub(crate) struct Delivery {
     pub(crate) revision_count: u32,
     /// The delivery's watchers have no further events up to this revision, which is at least `last`.
     complete_to: i64,
-    /// The events, in order. They have their own `Arc`, so that long responses can hold them without holding the delivery, whose reference count must equal the number of queues that have it.
+    /// The events, in order. They have their own `Arc`, so that long responses can hold them without holding
+    /// the delivery, whose reference count must equal the number of queues that have it.
     pub(crate) events: Arc<Events>,
     /// Memory use, in bytes.
     pub(crate) weight: usize,
     /// Whether the delivery was made for one stream only, such as one from history.
     is_private: bool,
     plain: OnceLock<Body>,
-    /// The cached encoded sizes, for packed events without previous pairs. `plain` caches the encoding of listed events without them.
+    /// The cached encoded sizes, for packed events without previous pairs. `plain` caches the encoding of
+    /// listed events without them.
     plain_sums: OnceLock<Sums>,
     with_previous: OnceLock<WithPrevious>,
     revisions: OnceLock<Box<[Arc<Delivery>]>>,
@@ -49,7 +52,8 @@ enum WithPrevious {
         pairs: Vec<Option<Bytes>>,
         body: Body,
     },
-    /// The previous pairs are too long for one response, or are not cached. Each watcher reads them while it sends them.
+    /// The previous pairs are too long for one response, or are not cached. Each watcher reads them while it
+    /// sends them.
     Long(Arc<dyn Previous>, Sums),
 }
 
@@ -135,7 +139,8 @@ impl Delivery {
         deliveries
     }
 
-    /// Splits a published delivery into one delivery per revision, for streams that keep up. The result is cached, so these streams share it too.
+    /// Splits a published delivery into one delivery per revision, for streams that keep up. The result is
+    /// cached, so these streams share it too.
     pub(crate) fn revisions(&self) -> &[Arc<Delivery>] {
         self.revisions
             .get_or_init(|| Delivery::cut(self.events.spans(0..self.events.len()), None, 0, 0).into())
@@ -150,7 +155,8 @@ impl Delivery {
         Delivery::new(kept, Some(self.complete_to), true)
     }
 
-    /// The revision in the header of a response that ends before the event at position `end`. Clients resume after the header's revision, so it must be below the revision of every later event.
+    /// The revision in the header of a response that ends before the event at position `end`. Clients resume
+    /// after the header's revision, so it must be below the revision of every later event.
     pub(crate) fn header(&self, end: usize) -> i64 {
         if end == self.events.len() { self.complete_to } else { self.events.revision(end - 1).main }
     }

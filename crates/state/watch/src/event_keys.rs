@@ -1,4 +1,5 @@
-//! Reads the keys of a response's events back from its encoding, so that a response need not carry them twice.
+//! Reads the keys of a response's events back from its encoding, so that a response need not carry them
+//! twice.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::decode_varint;
@@ -6,7 +7,8 @@ use prost::encoding::decode_varint;
 use crate::frame::BodyWriter;
 use crate::long::LongEvents;
 
-/// The keys of the events in a [`Frame`](crate::Frame), in order. Skipping a key is much cheaper than reading it.
+/// The keys of the events in a [`Frame`](crate::Frame), in order. Skipping a key is much cheaper than reading
+/// it.
 pub struct EventKeys<'a>(Source<'a>);
 
 enum Source<'a> {
@@ -49,7 +51,8 @@ impl Iterator for EventKeys<'_> {
                 if event.current.first() == Some(&BodyWriter::TYPE_DELETE[0]) {
                     event.advance(BodyWriter::TYPE_DELETE.len());
                 }
-                // The first field of an event (after its type) is the pair, and the first field of a pair is the key.
+                // The first field of an event (after its type) is the pair, and the first field of a pair is
+                // the key.
                 event.enter_field()?;
                 let length = event.enter_field()?;
                 Some(event.copy_to_bytes(length))

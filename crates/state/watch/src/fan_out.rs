@@ -33,7 +33,8 @@ impl Hub {
         self.subs
             .deliver(&mut synced, &batch.events, first_new, None, &mut |key, at| evicted.push((key, at)));
         self.subs.synced = synced;
-        // All evicted watchers are unregistered before any is registered as unsynced, so that an emptied registry of synced watchers frees its memory first.
+        // All evicted watchers are unregistered before any is registered as unsynced, so that an emptied
+        // registry of synced watchers frees its memory first.
         evicted.iter().for_each(|(watcher, _)| self.subs.unregister(*watcher));
         for (watcher, position) in evicted {
             self.subs.watchers[watcher].min_revision = position;
@@ -63,8 +64,8 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Adds `events` from position `from` on to the queues of the watchers in `registry` that match them. Events from history
-    /// were read up to the revision `read_to`. If a watcher's stream has no room for a
+    /// Adds `events` from position `from` on to the queues of the watchers in `registry` that match them.
+    /// Events from history were read up to the revision `read_to`. If a watcher's stream has no room for a
     /// delivery, the watcher gets neither that nor later ones, and `evicted` is called once with its first
     /// missing revision.
     pub(crate) fn deliver(
@@ -76,7 +77,8 @@ impl Subscriptions {
         evicted: &mut dyn FnMut(Key, i64),
     ) {
         let matches = registry.match_events(events, from);
-        // Groups with the same events share their deliveries, so an event is not copied for each range that has its key.
+        // Groups with the same events share their deliveries, so an event is not copied for each range that
+        // has its key.
         for groups in matches.chunk_by(|(_, one), (_, other)| one == other) {
             let (_, hits) = &groups[0];
             let chosen = hits.iter().flat_map(|positions| events.spans(positions.clone()));
@@ -94,7 +96,8 @@ impl Subscriptions {
         }
     }
 
-    /// Queues the part of a delivery from the watcher's minimum revision on, or evicts the watcher if its stream has no room.
+    /// Queues the part of a delivery from the watcher's minimum revision on, or evicts the watcher if its
+    /// stream has no room.
     fn offer(&mut self, key: Key, delivery: &Arc<Delivery>, evicted: &mut dyn FnMut(Key, i64)) {
         let watcher = &mut self.watchers[key];
         if watcher.min_revision > delivery.first {
@@ -111,7 +114,8 @@ impl Subscriptions {
         }
     }
 
-    /// Reports a watcher whose stream has no room, and raises its minimum revision, so that it gets no more events of this batch.
+    /// Reports a watcher whose stream has no room, and raises its minimum revision, so that it gets no more
+    /// events of this batch.
     fn evict(&mut self, key: Key, position: i64, evicted: &mut dyn FnMut(Key, i64)) {
         evicted(key, position);
         self.watchers[key].min_revision = i64::MAX;
@@ -161,7 +165,8 @@ impl Subscriptions {
     }
 }
 
-/// Whether `stream`, one of `streams` streams of the hub, has room for a delivery. A stream with empty queues always has room, whatever the size. So does a stream that already holds this delivery for another watcher.
+/// Whether `stream`, one of `streams` streams of the hub, has room for a delivery. A stream with empty queues
+/// always has room, whatever the size. So does a stream that already holds this delivery for another watcher.
 fn has_room(
     stream: &Stream,
     delivery: &Arc<Delivery>,

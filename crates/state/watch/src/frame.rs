@@ -32,7 +32,8 @@ pub struct Identity {
 pub struct Frame {
     prefix: Prefix,
     body: Body,
-    /// Long events that follow the body and are encoded while the frame is sent, with the length of their encoding.
+    /// Long events that follow the body and are encoded while the frame is sent, with the length of their
+    /// encoding.
     long: Option<Box<(LongEvents, usize)>>,
     watch_id: i64,
     events: usize,
@@ -98,7 +99,8 @@ impl Frame {
         out.freeze()
     }
 
-    /// Decodes the frame. This is for tests and for locks, which request no previous pairs, so no read can fail.
+    /// Decodes the frame. This is for tests and for locks, which request no previous pairs, so no read can
+    /// fail.
     pub fn to_message(&self) -> WatchResponse {
         WatchResponse::decode(self.to_bytes()).expect("a frame is the encoding of a response")
     }
@@ -140,7 +142,8 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// The bytes that producing the next piece allocates. `None` if that piece is encoded already, or no piece is left.
+    /// The bytes that producing the next piece allocates. `None` if that piece is encoded already, or no
+    /// piece is left.
     pub fn next_allocation(&self) -> Option<usize> {
         let long = self.long.as_ref().filter(|_| self.encoded.len() == 0)?;
         Some(long.next_len()).filter(|&length| length > 0)
@@ -183,7 +186,8 @@ pub(crate) struct Prefix {
 }
 
 impl Prefix {
-    /// The maximum encoded length: a header with five numbers, a watch ID, a compact revision, and three flags.
+    /// The maximum encoded length: a header with five numbers, a watch ID, a compact revision, and three
+    /// flags.
     const MAX: usize = 2 + 5 * 11 + 11 + 11 + 2 * 2 + 2;
 
     pub(crate) fn new(identity: Identity, revision: i64, watch_id: i64) -> Prefix {

@@ -25,7 +25,8 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError>;
 
-    /// Like [`History::events`], but never exceeds `max_memory` bytes: it stops before the revision that would, even if that is the first. The default implementation treats no revision as too long.
+    /// Like [`History::events`], but never exceeds `max_memory` bytes: it stops before the revision that
+    /// would, even if that is the first. The default implementation treats no revision as too long.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -39,7 +40,9 @@ pub trait History {
         self.events(from, to, max_memory, filter)
     }
 
-    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys. `None` if that would be slower, or more than about `budget` keys have changed. The default implementation always returns `None`.
+    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys.
+    /// `None` if that would be slower, or more than about `budget` keys have changed. The default
+    /// implementation always returns `None`.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -63,7 +66,8 @@ pub trait History {
     fn compact_revision(&self) -> i64;
 }
 
-/// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event has none if it created its key, or if the revision before it was compacted when this value was created.
+/// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event
+/// has none if it created its key, or if the revision before it was compacted when this value was created.
 pub trait Previous: fmt::Debug + Send + Sync {
     /// The length of a pair, in bytes.
     fn length(&self, event: usize) -> Option<usize>;

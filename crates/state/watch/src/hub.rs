@@ -43,7 +43,8 @@ pub struct Counts {
 
 /// All watchers of one runtime thread; see the crate's documentation.
 ///
-/// Invariant: a synced watcher has all its events up to and including `revision` in its queue or has sent them.
+/// Invariant: a synced watcher has all its events up to and including `revision` in its queue or has sent
+/// them.
 #[derive(Debug)]
 pub struct Hub {
     pub(crate) subs: Subscriptions,
@@ -125,7 +126,8 @@ impl Hub {
         self.subs.streams.remove(stream.0);
     }
 
-    /// Removes up to `most` watchers of a stream that is about to be closed, without responses. True if more are left.
+    /// Removes up to `most` watchers of a stream that is about to be closed, without responses. True if more
+    /// are left.
     pub fn remove_watchers(&mut self, stream: StreamId, most: usize) -> bool {
         for _ in 0..most {
             match self.subs.streams.get_mut(stream.0).and_then(|open| open.watchers.pop_last()) {
@@ -139,13 +141,14 @@ impl Hub {
 
     /// Creates a watcher or refuses to. In both cases one response with `created` is queued.
     ///
-    /// `current_revision` is the store's revision, which may be ahead of the hub's. A watcher without a start revision starts after it.
+    /// `current_revision` is the store's revision, which may be ahead of the hub's. A watcher without a start
+    /// revision starts after it.
     pub fn create(&mut self, stream: StreamId, request: WatchRequest, current_revision: i64) {
         self.create_compacted_to(stream, request, current_revision, -1);
     }
 
-    /// As [`Hub::create`], for a client that sees history compacted to `compact_revision` even if the store has more. A watcher
-    /// that starts below it is canceled at once.
+    /// As [`Hub::create`], for a client that sees history compacted to `compact_revision` even if the store
+    /// has more. A watcher that starts below it is canceled at once.
     pub fn create_compacted_to(
         &mut self,
         stream: StreamId,
@@ -216,7 +219,8 @@ impl Hub {
 
     /// Cancels the watchers of a stream whose keys are no longer `readable`, and drops their unsent events.
     ///
-    /// Checks at most `budget` watchers with IDs from `from` on, and subtracts their number from `budget`. Returns the next ID to check, if there is one.
+    /// Checks at most `budget` watchers with IDs from `from` on, and subtracts their number from `budget`.
+    /// Returns the next ID to check, if there is one.
     pub fn revoke(
         &mut self,
         stream: StreamId,
@@ -240,7 +244,8 @@ impl Hub {
             let open = &mut self.subs.streams[stream.0];
             open.watchers.remove(&id);
             open.fragments.retain(|fragment| fragment.watch_id() != id);
-            // A queued progress response would make the client resume this watcher after the events that were just dropped.
+            // A queued progress response would make the client resume this watcher after the events that were
+            // just dropped.
             open.withdraw_progress();
             self.subs.push(stream.0, Item::Canceled { id, revision, reason: Some(Arc::clone(reason)) });
         }

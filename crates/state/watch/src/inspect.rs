@@ -8,8 +8,8 @@ use crate::watcher::SyncState;
 impl Hub {
     /// Visits up to `most` watchers of a stream, from the ID `from` on, and returns the ID of the next one.
     ///
-    /// `visit` gets a watcher's keys, and the oldest revision that may have an event which was not sent to it. That is None if all
-    /// published events were sent.
+    /// `visit` gets a watcher's keys, and the oldest revision that may have an event which was not sent to
+    /// it. That is None if all published events were sent.
     pub fn visit_watchers(
         &self,
         stream: StreamId,

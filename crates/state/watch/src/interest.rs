@@ -1,8 +1,12 @@
 //! A summary of what a hub waits for, which other threads can read.
 //!
-//! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all their threads would cost more than the write. So the thread that applies entries calls [`Interest::wants`], and leaves a batch that is not wanted in the mailbox until the hub's thread wakes for another reason.
+//! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all
+//! their threads would cost more than the write. So the thread that applies entries calls
+//! [`Interest::wants`], and leaves a batch that is not wanted in the mailbox until the hub's thread wakes for
+//! another reason.
 //!
-//! The summary is a counting Bloom filter of the prefixes of the watched ranges. It can have false positives, but never misses a batch that matches a watcher.
+//! The summary is a counting Bloom filter of the prefixes of the watched ranges. It can have false positives,
+//! but never misses a batch that matches a watcher.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -14,10 +18,12 @@ use crate::batch::Batch;
 /// Longer prefixes are cut to this length, so that the lengths in use fit a `u64`.
 const MAX_PREFIX: usize = 63;
 const SLOTS: usize = 4096;
-/// A batch with more events than this is always wanted, since waking a thread costs little compared with such a batch.
+/// A batch with more events than this is always wanted, since waking a thread costs little compared with such
+/// a batch.
 const MAX_EVENTS: usize = 16;
 
-/// The summary of what a hub watches. Only the hub changes it. Relaxed atomics suffice, because the lock of the hub's mailbox orders a change before a later read.
+/// The summary of what a hub watches. Only the hub changes it. Relaxed atomics suffice, because the lock of
+/// the hub's mailbox orders a change before a later read.
 #[derive(Debug)]
 pub struct Interest {
     /// The number of watchers by the hash of their prefix.
@@ -106,7 +112,8 @@ fn prefix(range: &KeyRange) -> &[u8] {
         KeyRange::Key(key) => &key[..],
         KeyRange::Range { start, end } => {
             let common = start.iter().zip(end.iter()).take_while(|(start, end)| start == end).count();
-            // If the end only increments the start's next byte, that byte is part of the prefix: all keys from "ab" up to "ac" begin with "ab".
+            // If the end only increments the start's next byte, that byte is part of the prefix: all keys
+            // from "ab" up to "ac" begin with "ab".
             let ends_next = match (start.get(common), &end[common..]) {
                 (Some(first), [last]) => first.checked_add(1) == Some(*last),
                 _ => false,

@@ -80,7 +80,8 @@ impl<V: Default> Intervals<V> {
         self.root = self.cut(self.root, start, end);
     }
 
-    /// Calls `hit` with the value of every range that contains `key`, in order, until it returns false. Returns true if `hit` never returned false.
+    /// Calls `hit` with the value of every range that contains `key`, in order, until it returns false.
+    /// Returns true if `hit` never returned false.
     pub(crate) fn stab(&self, key: &[u8], mut hit: impl FnMut(&V) -> bool) -> bool {
         self.walk(self.root, key, &mut hit)
     }

@@ -21,7 +21,16 @@
 //!
 //! A watcher is in one of two states, named as in etcd:
 //!
-//! * **Synced**: all published events are in its queue or were sent. A batch is matched against groups of   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The groups   that match the same events get one delivery, which the queues of all their members share and which is encoded   once, when it is first sent. Each watcher only adds an entry in a queue and a prefix of some thirty bytes. * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to   send. Watchers of one stream at the same position read together. The number of rows per step is limited,   so that half a million revisions block the thread for many short periods and not for one long one. The events   of keys that seldom change are found by the index instead, without reading those of others. A step that is too long, or would wait for the disk, is read by the caller ([`DeferredStep`]).
+//! * **Synced**: all published events are in its queue or were sent. A batch is matched against groups of
+//!   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The groups
+//!   that match the same events get one delivery, which the queues of all their members share and which is
+//!   encoded once, when it is first sent. Each watcher only adds an entry in a queue and a prefix of some
+//!   thirty bytes. * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has
+//!   nothing else to send. Watchers of one stream at the same position read together. The number of rows per
+//!   step is limited, so that half a million revisions block the thread for many short periods and not for
+//!   one long one. The events of keys that seldom change are found by the index instead, without reading
+//!   those of others. A step that is too long, or would wait for the disk, is read by the caller
+//!   ([`DeferredStep`]).
 //!
 //! ```text
 //!                    start ≤ published                       caught up
@@ -40,18 +49,20 @@
 //! become unsynced ([`Hub::skip_to`]).
 //!
 //! # Single responses and batches
-//! Some clients read only the first event of a response, and some resume all watchers from the last header. So a stream that **keeps
-//! up** gets one response for each revision and watcher, in the order of the revisions, as from etcd. Events from history come in
-//! batches, after those that were published before they were read.
+//! Some clients read only the first event of a response, and some resume all watchers from the last header.
+//! So a stream that **keeps up** gets one response for each revision and watcher, in the order of the
+//! revisions, as from etcd. Events from history come in batches, after those that were published before they
+//! were read.
 //!
-//! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns with a batch each, and the
-//! confirmation of a new watcher waits for none of them.
+//! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns with a
+//! batch each, and the confirmation of a new watcher waits for none of them.
 //!
 //! # Progress A stream sends its responses in order. A progress response is queued when all watchers that it covers are synced, and is therefore sent after all their events. Until then the request waits for the step that syncs the last of them, even if that finds no events.
 //!
 //! # Terms
 //!
-//! - A *pair* is an encoded `mvccpb.KeyValue`. An event's *previous pair* is the one that it replaced (`prev_kv`).
+//! - A *pair* is an encoded `mvccpb.KeyValue`. An event's *previous pair* is the one that it replaced
+//!   (`prev_kv`).
 //! - A *delivery* is a list of events that the queues of several watchers share.
 //! - A *frame* is one encoded `WatchResponse`.
 //! - *Packed* events are a long run of deletions in `mvcc`'s compact form. All other events are *listed*.

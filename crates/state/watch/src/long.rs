@@ -1,4 +1,5 @@
-//! Events that are too long to be encoded at once, alone or with their previous pairs, such as those of a deleted prefix.
+//! Events that are too long to be encoded at once, alone or with their previous pairs, such as those of a
+//! deleted prefix.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -20,10 +21,13 @@ const MANY_EVENTS: usize = 8_192;
 /// The number of events between two entries of [`Sums`].
 const STRIDE: usize = 256;
 
-/// Prefix sums of the encoded sizes of a delivery's events, one entry per [`STRIDE`] events. Empty until a [`Measurement`] has run.
+/// Prefix sums of the encoded sizes of a delivery's events, one entry per [`STRIDE`] events. Empty until a
+/// [`Measurement`] has run.
 pub(crate) type Sums = Arc<OnceLock<Vec<usize>>>;
 
-/// A job that computes the prefix sums of the encoded sizes in a long delivery, so that the size of its responses is known. The caller runs it on another thread. Without it, the hub visits all events itself, once for each watcher.
+/// A job that computes the prefix sums of the encoded sizes in a long delivery, so that the size of its
+/// responses is known. The caller runs it on another thread. Without it, the hub visits all events itself,
+/// once for each watcher.
 #[derive(Debug)]
 pub struct Measurement(LongEvents);
 

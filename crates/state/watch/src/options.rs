@@ -5,11 +5,14 @@ use std::time::Duration;
 /// Limits and intervals of a [`Hub`](crate::Hub). A member uses the defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes of queued events of one stream above which its watchers become unsynced. Events in the queues of several watchers count once, and each queue entry counts too.
+    /// Bytes of queued events of one stream above which its watchers become unsynced. Events in the queues of
+    /// several watchers count once, and each queue entry counts too.
     pub stream_bytes: usize,
-    /// The limit on the bytes of queued events of all streams together. Above it, only streams with less than [`Options::min_stream_bytes`] accept more.
+    /// The limit on the bytes of queued events of all streams together. Above it, only streams with less than
+    /// [`Options::min_stream_bytes`] accept more.
     pub hub_bytes: usize,
-    /// Bytes that a stream may hold even above [`Options::hub_bytes`], so that slow streams do not affect those that keep up. With many streams it is reduced to `hub_bytes` divided by their number.
+    /// Bytes that a stream may hold even above [`Options::hub_bytes`], so that slow streams do not affect
+    /// those that keep up. With many streams it is reduced to `hub_bytes` divided by their number.
     pub min_stream_bytes: usize,
     /// Maximum size in bytes of a response with several revisions. A single revision may be larger.
     pub response_bytes: usize,
@@ -21,7 +24,8 @@ pub struct Options {
     /// Approximate number of rows that one step through history reads. It limits how long a step blocks the
     /// thread.
     pub step_rows: usize,
-    /// Number of keys that one step may visit in the index to find the changes of its watchers, instead of reading all rows.
+    /// Number of keys that one step may visit in the index to find the changes of its watchers, instead of
+    /// reading all rows.
     pub step_keys: usize,
     /// Approximate number of bytes of events that one step through history reads.
     pub step_bytes: usize,
@@ -33,7 +37,8 @@ pub struct Options {
     /// The time between two progress notifications to an idle watcher. Every stream adds up to a tenth of it,
     /// so that streams opened together do not notify together.
     pub progress_interval: Duration,
-    /// Whether a progress request begins a burst of notifications: see [`Hub::send_bursts`](crate::Hub::send_bursts).
+    /// Whether a progress request begins a burst of notifications: see
+    /// [`Hub::send_bursts`](crate::Hub::send_bursts).
     pub progress_bursts: bool,
     /// The seed for the jitter that each stream adds to `progress_interval`.
     pub seed: u64,

@@ -1,6 +1,8 @@
 //! Progress notifications.
 //!
-//! A response without events and with revision `r` guarantees that all events up to `r` were sent. So it is queued when all watchers that it covers are synced, and is sent after their events. A request that cannot get its response at once waits until the last watcher of the stream is synced; etcd drops such a request.
+//! A response without events and with revision `r` guarantees that all events up to `r` were sent. So it is
+//! queued when all watchers that it covers are synced, and is sent after their events. A request that cannot
+//! get its response at once waits until the last watcher of the stream is synced; etcd drops such a request.
 
 use std::time::Duration;
 
@@ -9,7 +11,8 @@ use crate::hub::{Hub, StreamId};
 use crate::stream::Item;
 
 impl Hub {
-    /// Requests one response with id -1 for all watchers of the stream, sent once all are synced. A stream without watchers gets no response.
+    /// Requests one response with id -1 for all watchers of the stream, sent once all are synced. A stream
+    /// without watchers gets no response.
     ///
     /// `current_revision` is the store's revision. The response waits until the hub has reached it.
     pub fn request_progress(&mut self, stream: StreamId, current_revision: i64) {
@@ -20,7 +23,8 @@ impl Hub {
         self.respond_to_progress(stream.0);
     }
 
-    /// Advances the clock. At the end of each interval of a stream, its synced watchers with `progress_notify` that were sent nothing during that interval get a notification.
+    /// Advances the clock. At the end of each interval of a stream, its synced watchers with
+    /// `progress_notify` that were sent nothing during that interval get a notification.
     ///
     /// `now` is the time since a fixed origin.
     pub fn tick(&mut self, now: Duration) {

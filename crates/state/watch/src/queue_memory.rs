@@ -1,6 +1,9 @@
 //! The memory of a stream's queued events.
 //!
-//! A delivery may be in the queues of a thousand watchers of one stream. Its own memory counts once, and each of its *places* in a queue adds [`PLACE_BYTES`]. The stream keeps one [`Entry`] per delivery, in the order in which they were queued. Deliveries are sent in about the same order, so the list of entries stays short.
+//! A delivery may be in the queues of a thousand watchers of one stream. Its own memory counts once, and each
+//! of its *places* in a queue adds [`PLACE_BYTES`]. The stream keeps one [`Entry`] per delivery, in the order
+//! in which they were queued. Deliveries are sent in about the same order, so the list of entries stays
+//! short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,13 +11,15 @@ use std::sync::Arc;
 use crate::delivery::Delivery;
 use crate::queued::QueuedDelivery;
 
-/// The memory of one place in a watcher's queue, including an [`Entry`]. It is doubled because half of a queue's capacity may be unused.
+/// The memory of one place in a watcher's queue, including an [`Entry`]. It is doubled because half of a
+/// queue's capacity may be unused.
 pub(crate) const PLACE_BYTES: usize = 2 * (size_of::<QueuedDelivery>() + size_of::<Entry>());
 
 /// When the list of entries becomes empty, it is freed if its capacity exceeds this.
 const MAX_IDLE_ENTRIES: usize = 64;
 
-/// Invariant: `bytes` is the total weight of the entries with references, and [`PLACE_BYTES`] for each reference.
+/// Invariant: `bytes` is the total weight of the entries with references, and [`PLACE_BYTES`] for each
+/// reference.
 #[derive(Debug, Default)]
 pub(crate) struct QueueMemory {
     entries: VecDeque<Entry>,
@@ -54,7 +59,8 @@ impl QueueMemory {
         self.removed + self.entries.len() as u64 - 1
     }
 
-    /// Removes one reference to a delivery. Returns the memory that the hub has freed: the place in the queue, plus the delivery if no queue of any stream holds it any more.
+    /// Removes one reference to a delivery. Returns the memory that the hub has freed: the place in the
+    /// queue, plus the delivery if no queue of any stream holds it any more.
     pub(crate) fn release(&mut self, queued: QueuedDelivery) -> usize {
         self.bytes -= PLACE_BYTES;
         let entry = &mut self.entries[(queued.entry - self.removed) as usize];

@@ -15,7 +15,8 @@ pub(crate) struct QueuedDelivery {
     pub(crate) entry: u64,
     /// How many of the delivery's [revisions](Delivery::revisions) have been sent.
     sent: u32,
-    /// The responses that are left for a stream that keeps up: one for each published revision, or one for events from history.
+    /// The responses that are left for a stream that keeps up: one for each published revision, or one for
+    /// events from history.
     pub(crate) responses: u32,
 }
 
@@ -38,7 +39,8 @@ impl QueuedDelivery {
         }
     }
 
-    /// Records that the first of the [parts](Self::parts) has been sent. Returns its number of events, and by how much `responses` has decreased.
+    /// Records that the first of the [parts](Self::parts) has been sent. Returns its number of events, and by
+    /// how much `responses` has decreased.
     pub(crate) fn advance(&mut self, is_behind: bool) -> (usize, u32) {
         let rest = self.parts(is_behind);
         let events = rest[0].events.len();

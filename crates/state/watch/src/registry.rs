@@ -52,7 +52,8 @@ impl Group {
     }
 }
 
-/// The cost of one binary search in packed deletions for a group's range, in lookups of the groups of a single key.
+/// The cost of one binary search in packed deletions for a group's range, in lookups of the groups of a
+/// single key.
 const LOOKUPS_PER_SEARCH: usize = 8;
 
 const NO_GROUP: u32 = u32::MAX;
@@ -124,7 +125,8 @@ impl Registry {
             return Some(moved);
         }
         if self.len == 0 {
-            // An empty registry frees its memory, since all its watchers may be moving to another registry, which needs as much.
+            // An empty registry frees its memory, since all its watchers may be moving to another registry,
+            // which needs as much.
             *self = Registry::default();
         } else if group.members.is_empty() {
             self.remove_group(slot.group);
@@ -169,8 +171,8 @@ impl Registry {
         self.keys.contains_key(key) || !self.ranges.stab(key, |_| false)
     }
 
-    /// The groups that match at least one of `events` from position `from` on, each with the positions of its events, in
-    /// the order of their first event. Groups with the same events are adjacent.
+    /// The groups that match at least one of `events` from position `from` on, each with the positions of its
+    /// events, in the order of their first event. Groups with the same events are adjacent.
     pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
         let mut touched = Vec::new();

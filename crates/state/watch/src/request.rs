@@ -71,7 +71,8 @@ impl WatchRequest {
 
     /// Converts a client's message.
     ///
-    /// An empty key means the smallest key, and unknown filters are ignored. Key and range end are copied, because as slices they would keep the connection's read buffer alive as long as the watcher.
+    /// An empty key means the smallest key, and unknown filters are ignored. Key and range end are copied,
+    /// because as slices they would keep the connection's read buffer alive as long as the watcher.
     pub fn from_message(message: &WatchCreateRequest) -> WatchRequest {
         let key = if message.key.is_empty() { &[0] } else { message.key.as_ref() };
         let end = Bytes::copy_from_slice(&message.range_end);

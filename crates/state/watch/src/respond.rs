@@ -22,7 +22,9 @@ pub(crate) struct Responder<'a> {
 }
 
 impl Responder<'_> {
-    /// Builds a response from as many of `deliveries` as fit, and returns it with the number of deliveries that it has used. If these need several frames, the later frames are stored in `rest`, which must be empty.
+    /// Builds a response from as many of `deliveries` as fit, and returns it with the number of deliveries
+    /// that it has used. If these need several frames, the later frames are stored in `rest`, which must be
+    /// empty.
     ///
     /// # Errors
     /// When the previous pairs of the first delivery cannot be read.
@@ -81,7 +83,9 @@ impl Responder<'_> {
         self.request.fragment && frame.events() > 1 && frame.encoded_len() >= self.options.fragment_bytes
     }
 
-    /// Builds the frames of a long delivery. Its previous pairs did not count when the delivery was cut, so it is split between revisions again. A revision that is still too long is split into fragments, if the watcher accepts them.
+    /// Builds the frames of a long delivery. Its previous pairs did not count when the delivery was cut, so
+    /// it is split between revisions again. A revision that is still too long is split into fragments, if the
+    /// watcher accepts them.
     fn split_long(&self, delivery: &Delivery, mut long: LongEvents) -> VecDeque<Frame> {
         let mut frames = VecDeque::new();
         while long.events() > 0 {

@@ -17,7 +17,8 @@ const MAX_IDLE_CAPACITY: usize = 16;
 impl Hub {
     /// The next response to send on the stream, if there is one.
     ///
-    /// A call performs at most one bounded step through history for unsynced watchers. The step may find no events, so the result can be `None` while [`Hub::has_more`] is true: yield the thread and call again.
+    /// A call performs at most one bounded step through history for unsynced watchers. The step may find no
+    /// events, so the result can be `None` while [`Hub::has_more`] is true: yield the thread and call again.
     ///
     /// # Errors
     /// When history cannot be read. No event is lost then, but the member should stop.
@@ -71,7 +72,8 @@ impl Hub {
         self.subs.streams.get(stream.0).map_or(0, |open| open.active)
     }
 
-    /// Sets whether the client reads its responses too slowly, and so gets batches. Only the connection can detect that.
+    /// Sets whether the client reads its responses too slowly, and so gets batches. Only the connection can
+    /// detect that.
     pub fn set_behind(&mut self, stream: StreamId, is_behind: bool) {
         if let Some(open) = self.subs.streams.get_mut(stream.0) {
             open.is_behind = is_behind;
@@ -85,7 +87,8 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Returns the stream's next frame: the events of the watcher whose turn it is, or a response without events if that comes first. Entries of removed watchers are skipped.
+    /// Returns the stream's next frame: the events of the watcher whose turn it is, or a response without
+    /// events if that comes first. Entries of removed watchers are skipped.
     fn pop(&mut self, stream: Key, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         loop {
             let open = &mut self.streams[stream];

@@ -12,9 +12,12 @@ use crate::turns::Turns;
 use crate::unsynced::Unsynced;
 
 /// The state of one stream. Invariants:
-/// * All watchers that a progress item in `queue` covers were synced at its revision, and it is sent after all their events up to that revision.
-/// * A response without events is sent before all events that were queued after it. Otherwise its revision would go backwards.
-/// * A response without events is sent after all events that were queued before it, unless the stream is behind and the response does not [cover](Item::covers_events) events.
+/// * All watchers that a progress item in `queue` covers were synced at its revision, and it is sent after
+///   all their events up to that revision.
+/// * A response without events is sent before all events that were queued after it. Otherwise its revision
+///   would go backwards.
+/// * A response without events is sent after all events that were queued before it, unless the stream is
+///   behind and the response does not [cover](Item::covers_events) events.
 /// * While the stream keeps up, published events are sent in the order of their revisions.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
@@ -36,14 +39,16 @@ pub(crate) struct Stream {
     pub(crate) waiting: usize,
     /// The highest revision of the published events that were ever queued.
     pub(crate) last_published: i64,
-    /// The number of responses without events that were ever queued. Each acts as a barrier: events that were queued before and after it are sent in separate responses.
+    /// The number of responses without events that were ever queued. Each acts as a barrier: events that were
+    /// queued before and after it are sent in separate responses.
     pub(crate) barriers: u64,
     /// The highest revision in a control response. It may be ahead of the hub; no progress below it is
     /// reported.
     pub(crate) control_revision: i64,
     /// Whether the queue may contain an [`Item::Progress`].
     pub(crate) may_have_progress: bool,
-    /// The remaining frames of a delivery that was split, all for one watcher. They are sent before anything else.
+    /// The remaining frames of a delivery that was split, all for one watcher. They are sent before anything
+    /// else.
     pub(crate) fragments: VecDeque<Frame>,
     /// Whether the last frame was a fragment, whose response has to be completed.
     pub(crate) is_within_response: bool,
@@ -119,7 +124,9 @@ impl Item {
 pub(crate) struct ProgressRequests {
     /// The minimum revision of each response, and the number of requests that it serves.
     requests: VecDeque<(i64, u64)>,
-    /// The watchers whose minimum progress revision (`Watcher::floor`) was above the hub's revision at their creation, counted by that revision. No request gets its response until the hub has reached all of them.
+    /// The watchers whose minimum progress revision (`Watcher::floor`) was above the hub's revision at their
+    /// creation, counted by that revision. No request gets its response until the hub has reached all of
+    /// them.
     floors: BTreeMap<i64, usize>,
 }
 
@@ -201,7 +208,8 @@ impl Stream {
         });
     }
 
-    /// Whether progress notifications at `revision` may be queued: the stream has no large backlog, and no control response has reported a higher revision.
+    /// Whether progress notifications at `revision` may be queued: the stream has no large backlog, and no
+    /// control response has reported a higher revision.
     pub(crate) fn accepts_notifications(&self, revision: i64) -> bool {
         self.queued() <= 2 * self.watchers.len() && self.control_revision <= revision
     }

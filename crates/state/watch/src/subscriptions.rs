@@ -1,6 +1,7 @@
 //! The streams and watchers of a hub, their registration and their queues.
 //!
-//! The [hub](crate::Hub) tracks the revision and the time, and decides what is due. This type keeps the tables consistent.
+//! The [hub](crate::Hub) tracks the revision and the time, and decides what is due. This type keeps the
+//! tables consistent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,9 @@
 //! The order in which the watchers of one stream send their events.
 //!
-//! Each watcher with queued events has one turn, and sends one response in it. While the stream keeps up, that turn is at the [`Position`] of the watcher's next event, so no header is ahead of another synced watcher's events. While the stream is behind, a watcher that has had its turn goes to the back, so a watcher with few events waits for at most one response of each other watcher.
+//! Each watcher with queued events has one turn, and sends one response in it. While the stream keeps up,
+//! that turn is at the [`Position`] of the watcher's next event, so no header is ahead of another synced
+//! watcher's events. While the stream is behind, a watcher that has had its turn goes to the back, so a
+//! watcher with few events waits for at most one response of each other watcher.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,11 +15,13 @@ use crate::arena::Key;
 pub(crate) struct Position {
     /// The number of responses without events that were queued before these events.
     pub(crate) barriers: u64,
-    /// The revision of the events. Events from history get the revision after the last published one that was queued, so that they delay no published event.
+    /// The revision of the events. Events from history get the revision after the last published one that was
+    /// queued, so that they delay no published event.
     pub(crate) revision: i64,
 }
 
-/// The turns of a stream's watchers that have queued events. A removed watcher's turn stays until it comes up.
+/// The turns of a stream's watchers that have queued events. A removed watcher's turn stays until it comes
+/// up.
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
     /// A min-heap by position. Turns at the same position are ordered by the sequence number from `added`.

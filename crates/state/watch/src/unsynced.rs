@@ -1,6 +1,8 @@
 //! Unsynced watchers of one stream, grouped by their position in history.
 //!
-//! Each group reads history once for all its members. Groups that reach the same position are merged. Steps alternate between the lowest group and the highest one, which is the first to be synced: so a watcher that is a few revisions behind does not wait for a watcher that is half a million revisions behind.
+//! Each group reads history once for all its members. Groups that reach the same position are merged. Steps
+//! alternate between the lowest group and the highest one, which is the first to be synced: so a watcher that
+//! is a few revisions behind does not wait for a watcher that is half a million revisions behind.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,9 @@ use crate::queued::QueuedDelivery;
 use crate::registry::Slot;
 use crate::request::WatchRequest;
 
-/// Invariants: * If `queue` is not empty, the watcher has one turn in its stream, not before the position of the first element. * All events in `queue` are older than events that will be added. * The watcher is registered as `sync` describes, and nowhere else.
+/// Invariants: * If `queue` is not empty, the watcher has one turn in its stream, not before the position of
+/// the first element. * All events in `queue` are older than events that will be added. * The watcher is
+/// registered as `sync` describes, and nowhere else.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) stream: Key,
@@ -16,7 +18,8 @@ pub(crate) struct Watcher {
     pub(crate) request: WatchRequest,
     /// The lowest revision that the watcher may still receive.
     pub(crate) min_revision: i64,
-    /// The lowest revision that a progress notification may report to this watcher. It is fixed at the creation.
+    /// The lowest revision that a progress notification may report to this watcher. It is fixed at the
+    /// creation.
     pub(crate) floor: i64,
     pub(crate) sync: SyncState,
     pub(crate) queue: VecDeque<QueuedDelivery>,
@@ -38,6 +41,7 @@ pub(crate) enum SyncState {
     Synced(Slot),
     /// The watcher reads history, together with the other members of its group.
     Unsynced { group: Key, slot: Slot },
-    /// The watcher gets no events. It is being moved between registries, or its next revision was compacted and it is canceled once its queue is sent.
+    /// The watcher gets no events. It is being moved between registries, or its next revision was compacted
+    /// and it is canceled once its queue is sent.
     Unregistered,
 }

@@ -2,12 +2,12 @@
 //!
 //! The checks are etcd's guarantees: the revisions of a watcher only grow (ordered, unique); a response ends
 //! with a complete revision (atomic); no event is missing between two responses (complete); no event after a
-//! progress response or events is at or below their header (bookmarkable); the revision of a response without events is
-//! not below that of an earlier response; and a watcher that misses events is canceled (reliable). At the end
-//! all events must have arrived.
+//! progress response or events is at or below their header (bookmarkable); the revision of a response without
+//! events is not below that of an earlier response; and a watcher that misses events is canceled (reliable).
+//! At the end all events must have arrived.
 //!
-//! Beyond these guarantees, a watcher that keeps up gets one revision in each response, and none below the header of earlier events
-//! on its stream.
+//! Beyond these guarantees, a watcher that keeps up gets one revision in each response, and none below the
+//! header of earlier events on its stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -50,7 +50,8 @@ struct ClientStream {
     told: i64,
     /// The highest revision in the header of a response with events so far.
     delivered: i64,
-    /// Whether the hub has room for all events and loses none, so that a watcher without a past start revision keeps up.
+    /// Whether the hub has room for all events and loses none, so that a watcher without a past start
+    /// revision keeps up.
     keeps_up: bool,
     is_behind: bool,
 }

@@ -87,7 +87,8 @@ impl Pair {
         let state = |name: &str| State::new(folder.join(format!("{seed}.{name}")));
         let here = state("here");
         let ahead = state("ahead");
-        // High limits on bytes and no use of the index, since the store and the model would stop at different events.
+        // High limits on bytes and no use of the index, since the store and the model would stop at different
+        // events.
         let options = Options {
             stream_bytes: 1_500,
             step_rows: 5,
@@ -296,7 +297,8 @@ fn take(
     frame.events()
 }
 
-/// gRPC clients accept 4 MiB by default, and fail at each attempt on a longer response that need not be so long.
+/// gRPC clients accept 4 MiB by default, and fail at each attempt on a longer response that need not be so
+/// long.
 #[test]
 fn previous_values_count_for_the_size_of_a_response_and_survive_a_compaction() {
     const VALUE: usize = 200_000;

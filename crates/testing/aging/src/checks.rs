@@ -64,7 +64,8 @@ impl Model {
     }
 }
 
-/// No retention falls behind. Compactions wait for an hour or an eighth, and a crash loses up to an eighth of the uptime.
+/// No retention falls behind. Compactions wait for an hour or an eighth, and a crash loses up to an eighth of
+/// the uptime.
 pub(crate) fn retentions(cluster: &Cluster) {
     let all = AUTO_COMPACTIONS.into_iter().zip(cluster.compacted).chain([(KEEP_HISTORY, cluster.kept_from)]);
     for (period, compacted) in all {
@@ -77,7 +78,8 @@ pub(crate) fn retentions(cluster: &Cluster) {
     }
 }
 
-/// Times of all ages select the state of a time that is near and not later. Those of an outage are not rounded.
+/// Times of all ages select the state of a time that is near and not later. Those of an outage are not
+/// rounded.
 pub(crate) fn times(cluster: &mut Cluster) {
     for (age, resolution) in [(13 * HOUR, 1), (20 * DAY, 60), (365 * DAY, HOUR), (i64::MAX, DAY)].repeat(2) {
         let time = cluster.now() - 1 - cluster.below(age.min(cluster.now() - BEGIN));
@@ -98,7 +100,8 @@ pub(crate) fn times(cluster: &mut Cluster) {
     }
 }
 
-/// The backups have the newest keys and those of a time within the retention, and neither too few nor too many full backups.
+/// The backups have the newest keys and those of a time within the retention, and neither too few nor too
+/// many full backups.
 pub(crate) fn restores(cluster: &mut Cluster) {
     let now = cluster.now();
     let archive = cluster.state.bucket.archive();

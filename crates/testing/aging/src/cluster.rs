@@ -132,7 +132,8 @@ impl Cluster {
             let checkpoints =
                 due.iter().map(|&(id, remaining_ttl)| LeaseCheckpoint { id: id.0, remaining_ttl });
             self.commit(LeaseCheckpointRequest { checkpoints: checkpoints.collect() });
-            // Checkpoints get more frequent towards the end. Beside a write in each second, that costs nothing.
+            // Checkpoints get more frequent towards the end. Beside a write in each second, that costs
+            // nothing.
             if self.model.leases_end < now + DAY && self.calendar.load((now - BEGIN) / DAY) != Load::Busy {
                 self.model.disturb(now);
             }

@@ -1,14 +1,17 @@
-//! Runs the production code of times, retentions, lease checkpoints and backups through 400 days, with the shipped constants.
+//! Runs the production code of times, retentions, lease checkpoints and backups through 400 days, with the
+//! shipped constants.
 //!
 //! ```text
 //! cargo run --release --package aging --example aging [SEED [Times|Backups]]
 //! ```
 //!
-//! Three members share one state machine and its log, so there is no Raft. Each has its own clock, map of times, schedules and writer
-//! of backups. The store itself is compacted every ten minutes, which keeps thousands of full backups small. The revisions that
-//! the retentions select are only compared with the model.
+//! Three members share one state machine and its log, so there is no Raft. Each has its own clock, map of
+//! times, schedules and writer of backups. The store itself is compacted every ten minutes, which keeps
+//! thousands of full backups small. The revisions that the retentions select are only compared with the
+//! model.
 //!
-//! A day with an increment every 20 seconds needs seconds to simulate. So two clusters run side by side, each with its [`Calendar`].
+//! A day with an increment every 20 seconds needs seconds to simulate. So two clusters run side by side, each
+//! with its [`Calendar`].
 #![allow(clippy::unwrap_used)]
 
 mod bucket;

@@ -25,7 +25,8 @@ impl History {
         after.checked_sub(1).map(|last| self.states[last].1.clone()).unwrap_or_default()
     }
 
-    /// Adds the entries that a member has written since its start. They replace those after the ones it recovered.
+    /// Adds the entries that a member has written since its start. They replace those after the ones it
+    /// recovered.
     pub fn extend(&mut self, member: &Member) {
         self.states.retain(|(index, _)| *index <= member.recovered());
         for (index, data) in member.written() {
@@ -119,8 +120,8 @@ impl Check {
         Ok(())
     }
 
-    /// Starts a member on the disk that a crash left, compares it, lets it go on, and compares it again. With `again` it is
-    /// crashed too.
+    /// Starts a member on the disk that a crash left, compares it, lets it go on, and compares it again. With
+    /// `again` it is crashed too.
     ///
     /// # Errors
     /// The first difference from the model.

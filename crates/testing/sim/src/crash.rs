@@ -1,11 +1,12 @@
 //! What is durable on the simulated disk, and the images that a crash can leave.
 //!
-//! A `Medium` follows the calls to a disk, and separates durable data from unsynced changes: single sectors, sizes and
-//! names. Each of these may survive a crash or not, independently of the others. Most file systems are less cruel, but POSIX
-//! allows all of this.
+//! A `Medium` follows the calls to a disk, and separates durable data from unsynced changes: single sectors,
+//! sizes and names. Each of these may survive a crash or not, independently of the others. Most file systems
+//! are less cruel, but POSIX allows all of this.
 //!
-//! A [`CrashPoint`] moves through a record of calls, and makes many images at each. In these, a sector that was written twice
-//! may be in any of its states. A machine of a cluster gets one image from `Medium::lose_power`, and goes on with it.
+//! A [`CrashPoint`] moves through a record of calls, and makes many images at each. In these, a sector that
+//! was written twice may be in any of its states. A machine of a cluster gets one image from
+//! `Medium::lose_power`, and goes on with it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -128,7 +129,8 @@ impl Medium {
     pub(crate) fn apply(&mut self, op: &Op) {
         match op {
             Op::Write { inode, sectors, pages } => {
-                // A write needs the size of its file. If the sync of that size failed, the size becomes pending again.
+                // A write needs the size of its file. If the sync of that size failed, the size becomes
+                // pending again.
                 let is_failed_size = |pending: &&Pending| {
                     pending.sync_failed
                         && matches!(pending.change, Change::Len { inode: of, .. } if of == *inode)
@@ -188,7 +190,8 @@ impl Medium {
             .retain(|pending| pending.change.file().is_none_or(|inode| cache.files.contains_key(&inode)));
     }
 
-    /// Reverts none, all or a random part of the unsynced names, sizes and sectors of `cache`. The result is durable.
+    /// Reverts none, all or a random part of the unsynced names, sizes and sectors of `cache`. The result is
+    /// durable.
     pub(crate) fn lose_power(&mut self, cache: &mut Image, random: &mut Random) {
         let kind = random.below(4);
         let permille = (kind > 1).then(|| random.below(1000));
@@ -289,8 +292,8 @@ impl CrashPoint {
         image
     }
 
-    /// At most `limit` disks that a crash here can leave: with no unsynced change, all, a prefix, a suffix, all but one, only
-    /// one, and random subsets.
+    /// At most `limit` disks that a crash here can leave: with no unsynced change, all, a prefix, a suffix,
+    /// all but one, only one, and random subsets.
     pub fn images(&self, limit: usize, random: &mut Random) -> Vec<Image> {
         let n = self.pending();
         let mut images = vec![self.image(|_| false)];

@@ -1,6 +1,7 @@
 //! The simulated disk of one machine, which fails on demand.
 //!
-//! It behaves as a page cache does: written data can be read at once. [`crate::crash`] decides what of it is durable.
+//! It behaves as a page cache does: written data can be read at once. [`crate::crash`] decides what of it is
+//! durable.
 //!
 //! | made by | keeps | a crash is |
 //! |---|---|---|
@@ -24,8 +25,8 @@ const PADDING: &[u8] = b"................";
 
 /// The next failure of a disk. A number counts the calls of that kind that succeed before it.
 ///
-/// Later calls succeed again, as on real disks, but the caller must not rely on them. A write that fails, or in which the
-/// process is killed, has written the whole sectors of its first half.
+/// Later calls succeed again, as on real disks, but the caller must not rely on them. A write that fails, or
+/// in which the process is killed, has written the whole sectors of its first half.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskFailure {
     /// Every call succeeds.
@@ -195,7 +196,8 @@ impl Disk {
         self.state().failed
     }
 
-    /// True if a sync of the store has failed: only a loss of power makes the page cache equal to the disk again.
+    /// True if a sync of the store has failed: only a loss of power makes the page cache equal to the disk
+    /// again.
     pub(crate) fn is_cache_stale(&self) -> bool {
         self.state().cache_is_stale
     }
@@ -322,7 +324,8 @@ impl State {
         self.note(Op::Change(change));
     }
 
-    /// Writes to the page cache. The sector in which a write begins is unsynced even if no byte of it was written.
+    /// Writes to the page cache. The sector in which a write begins is unsynced even if no byte of it was
+    /// written.
     pub(crate) fn write(&mut self, inode: Inode, offset: u64, data: &[u8]) {
         let Some(file) = self.cache.files.get_mut(&inode) else { return };
         let before = file.len;

@@ -30,7 +30,8 @@ pub fn confirmed(output: &str, control: impl FnOnce(&str) -> String) -> Result<S
     }
 }
 
-/// Checks the value of `PLANTED`. A run in which it planted nothing would pass, and seem to have missed the bug.
+/// Checks the value of `PLANTED`. A run in which it planted nothing would pass, and seem to have missed the
+/// bug.
 pub fn check_planted(name: &str) -> Result<(), String> {
     let of_clusters = crate::cluster::seeds::PLANTED.iter().map(|bug| bug.0);
     let of_raft = crate::core::PLANTED.iter().map(|bug| bug.0);
@@ -46,8 +47,8 @@ fn check<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Result<(), Str
     Err(format!("no such planted bug: {name}; there are {}", Vec::from_iter(known).join(", ")))
 }
 
-/// Searches for planted bugs, each in a process of its own that hunts with its arguments. Prints at which seed
-/// each was found. A find counts only if its seed passes without the bug.
+/// Searches for planted bugs, each in a process of its own that hunts with its arguments. Prints at which
+/// seed each was found. A find counts only if its seed passes without the bug.
 pub fn search<'a>(bugs: impl Iterator<Item = (&'a str, &'a str, Vec<&'a str>)>, only: Option<&str>) -> bool {
     let bugs: Vec<_> = bugs.collect();
     if let Some(name) = only

@@ -1,16 +1,17 @@
-//! Simulators of one member, of raft alone, and of whole clusters. This page is about the first; see [`crate::core`] and
-//! [`crate::cluster`] for the others.
+//! Simulators of one member, of raft alone, and of whole clusters. This page is about the first; see
+//! [`crate::core`] and [`crate::cluster`] for the others.
 //!
 //! # Problem
-//! That an acknowledged write survives the loss of power cannot be seen by using a server, and hardly by pulling plugs: a
-//! bug shows only if the power fails between two particular calls, and if the disk then has one particular sector and not
-//! another.
+//! That an acknowledged write survives the loss of power cannot be seen by using a server, and hardly by
+//! pulling plugs: a bug shows only if the power fails between two particular calls, and if the disk then has
+//! one particular sector and not another.
 //!
 //! # Idea
-//! The code that ships runs here in one thread over a [`Disk`] in memory that records every call. From that record every
-//! disk is made that a crash could leave: at every call, for many subsets of the sectors, sizes and names that no sync had
-//! covered. A member is started on each of them and compared with a [`Model`], which is a plain list of everything that was
-//! ever written. Then that member goes on, and crashes too, during its recovery or later.
+//! The code that ships runs here in one thread over a [`Disk`] in memory that records every call. From that
+//! record every disk is made that a crash could leave: at every call, for many subsets of the sectors, sizes
+//! and names that no sync had covered. A member is started on each of them and compared with a [`Model`],
+//! which is a plain list of everything that was ever written. Then that member goes on, and crashes too,
+//! during its recovery or later.
 //!
 //! ```text
 //!  workload ──► member ──► disk ──► record of calls ──► crash images ─┐
@@ -19,10 +20,11 @@
 //!   model ─────────────────────────────────┘
 //! ```
 //!
-//! The state after recovery must be the model's state after the first n entries of the log, for some n that is not below
-//! the last acknowledged one. So no acknowledged entry is lost, none is applied in part or twice, and revisions do not go
-//! back. The comparison includes every key at the current revision and at an older one, the leases and their keys, the
-//! compacted revision, and `HashKV`, which covers all of history and is computed here independently.
+//! The state after recovery must be the model's state after the first n entries of the log, for some n that
+//! is not below the last acknowledged one. So no acknowledged entry is lost, none is applied in part or
+//! twice, and revisions do not go back. The comparison includes every key at the current revision and at an
+//! older one, the leases and their keys, the compacted revision, and `HashKV`, which covers all of history
+//! and is computed here independently.
 //!
 //! | file | what |
 //! |---|---|

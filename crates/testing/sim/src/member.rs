@@ -1,8 +1,9 @@
-//! A lone member on a simulated disk. One thread calls the steps of the shipping pipeline; where threads would compete, chance
-//! decides.
+//! A lone member on a simulated disk. One thread calls the steps of the shipping pipeline; where threads
+//! would compete, chance decides.
 //!
-//! It is recovered by the same code as a member of a cluster. It has no shards, duties or simulated threads: tests choose each
-//! step, also after an error at which a server would exit, and start tens of thousands of members.
+//! It is recovered by the same code as a member of a cluster. It has no shards, duties or simulated threads:
+//! tests choose each step, also after an error at which a server would exit, and start tens of thousands of
+//! members.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -60,7 +61,8 @@ pub struct Member {
     plan: Plan,
     random: RefCell<Random>,
     recovered: u64,
-    /// Entries are being applied, and background threads have not run meanwhile. They do not interrupt each other.
+    /// Entries are being applied, and background threads have not run meanwhile. They do not interrupt each
+    /// other.
     is_applying: Cell<bool>,
     /// The first error of a background thread.
     background: RefCell<Result<(), Stopped>>,
@@ -162,7 +164,8 @@ impl Member {
         engine::drive(self);
     }
 
-    /// Runs the log's thread once: it writes all queued entries with one sync, and applies those that need no other thread.
+    /// Runs the log's thread once: it writes all queued entries with one sync, and applies those that need no
+    /// other thread.
     ///
     /// # Errors
     /// The member must stop.
@@ -195,8 +198,8 @@ impl Member {
         Ok(())
     }
 
-    /// Runs the flusher and the log's thread once: applied changes are flushed to the store, the log records that, and
-    /// releases those entries.
+    /// Runs the flusher and the log's thread once: applied changes are flushed to the store, the log records
+    /// that, and releases those entries.
     ///
     /// # Errors
     /// The member must stop.

@@ -1,4 +1,5 @@
-//! What commands do, as simply as possible: a list of all versions of every key, from which nothing is ever removed.
+//! What commands do, as simply as possible: a list of all versions of every key, from which nothing is ever
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

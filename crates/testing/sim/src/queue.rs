@@ -24,7 +24,8 @@ impl<T> Queue<T> {
     /// Schedules an event at a time, or now if that has passed.
     pub(crate) fn at(&mut self, time: Time, event: T) {
         let time = time.max(self.now);
-        // A plain loop, because tests run unoptimised, where the generic searches and heaps of `std` are slow.
+        // A plain loop, because tests run unoptimised, where the generic searches and heaps of `std` are
+        // slow.
         let events = self.events.as_slice();
         let mut low = 0;
         let mut high = events.len();

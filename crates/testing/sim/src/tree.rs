@@ -1,7 +1,7 @@
 //! Directories and symbolic links on the simulated disk, which has only files.
 //!
-//! A directory is a file that names the flat directory with its entries, and a link is a file with its target. So renaming a
-//! directory changes one name, which survives a crash or not like any other.
+//! A directory is a file that names the flat directory with its entries, and a link is a file with its
+//! target. So renaming a directory changes one name, which survives a crash or not like any other.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

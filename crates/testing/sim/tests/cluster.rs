@@ -268,13 +268,15 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
     println!("the longest took {} ms", longest / 1000);
 }
 
-/// In this seed, a leader is deposed while it waits to admit a machine, and the next leader admits another one.
+/// In this seed, a leader is deposed while it waits to admit a machine, and the next leader admits another
+/// one.
 #[test]
 fn a_deposed_leader_admits_no_machine() {
     sim::cluster::join(24).unwrap();
 }
 
-/// Whatever a disk turns over in log or store, its member starts with all that it had, or comes back without its data.
+/// Whatever a disk turns over in log or store, its member starts with all that it had, or comes back without
+/// its data.
 #[test]
 fn members_detect_corrupt_data_and_rejoin_after_a_repair() {
     let mut repaired = 0;

@@ -1,5 +1,5 @@
-//! Three members have six directed links. Each subset of them is cut: writes go on as long as two members can reach each
-//! other, and once all links work again, all members follow one leader.
+//! Three members have six directed links. Each subset of them is cut: writes go on as long as two members can
+//! reach each other, and once all links work again, all members follow one leader.
 
 use raft::{NodeId, Raft};
 use sim::core::{ELECTION, FaultRates, TICK, World};
@@ -106,8 +106,8 @@ fn a_member_that_returns_does_not_depose_the_leader() {
     assert_eq!(world.term(0), term);
 }
 
-/// After a hint that the leader's process has ended, followers do not wait for an election timeout. A false hint costs one
-/// election at most.
+/// After a hint that the leader's process has ended, followers do not wait for an election timeout. A false
+/// hint costs one election at most.
 #[test]
 fn followers_replace_a_leader_at_once_after_a_hint_that_it_is_gone() {
     for seed in of(0..200) {

@@ -92,7 +92,8 @@ impl Case {
         Ok(())
     }
 
-    /// Recovers, and checks that the disk has the old member, or the new one with all old files. Returns true for the new one.
+    /// Recovers, and checks that the disk has the old member, or the new one with all old files. Returns true
+    /// for the new one.
     fn recover(&self, disk: &Disk) -> bool {
         let (tree, dir) = self.open(disk);
         dir.recover().unwrap();
@@ -122,8 +123,8 @@ impl Case {
     }
 }
 
-/// Calls `check` with disks that a loss of power can leave after each recorded call from `first` on, and with whether the work
-/// had returned by then.
+/// Calls `check` with disks that a loss of power can leave after each recorded call from `first` on, and with
+/// whether the work had returned by then.
 fn lose_power_anywhere(disk: &Disk, first: usize, mut check: impl FnMut(&Disk, bool)) {
     let mut point = CrashPoint::new(disk);
     let mut random = Random::new(1);
@@ -180,7 +181,8 @@ struct Restore {
     wal: &'static str,
     /// The directory that exists before.
     existing: &'static str,
-    /// The operator has these directories, and links to `/log/backups`, under the names that a restore prefers.
+    /// The operator has these directories, and links to `/log/backups`, under the names that a restore
+    /// prefers.
     neighbours: [&'static [&'static str]; 2],
 }
 
@@ -242,7 +244,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Recovers, and checks that the disk has the whole member, or no part that would stop another restore. Returns true for the member.
+    /// Recovers, and checks that the disk has the whole member, or no part that would stop another restore.
+    /// Returns true for the member.
     fn recover(self, disk: &Disk) -> bool {
         let (tree, dir) = self.open(disk);
         dir.recover().unwrap();

@@ -1,5 +1,5 @@
-//! Every call to the disk fails once. The member then stops and acknowledges nothing more, and the next start finds all
-//! acknowledged entries.
+//! Every call to the disk fails once. The member then stops and acknowledges nothing more, and the next start
+//! finds all acknowledged entries.
 
 use sim::checker::{compare, run_workload};
 use sim::{Check, CrashPoint, Disk, DiskFailure, History, Image, Member, Plan, Random, Stopped};
@@ -11,8 +11,8 @@ struct FailedRun {
     disk: Disk,
     history: History,
     error: Option<Stopped>,
-    /// The call failed while the member could still return an error. If the store fails while it is closed, only the next
-    /// start notices.
+    /// The call failed while the member could still return an error. If the store fails while it is closed,
+    /// only the next start notices.
     before_close: bool,
 }
 
@@ -51,7 +51,8 @@ fn check_refusals(member: &mut Member, disk: &Disk, stopped: &Stopped, n: u64) {
     }
 }
 
-/// Starts members on the page cache, and on what a power failure would leave. All acknowledged entries must be there.
+/// Starts members on the page cache, and on what a power failure would leave. All acknowledged entries must
+/// be there.
 fn check_next_starts(run: &FailedRun, acknowledged_before: u64, n: u64) -> u64 {
     let acknowledged = run.disk.acknowledged().max(acknowledged_before);
     let mut check = Check::new(Plan::default());

@@ -1,5 +1,5 @@
-//! A follower installs a snapshot, and the power fails at every call, also while an interrupted install is finished. After
-//! each crash the member has either the old or the new state, and all acknowledged entries.
+//! A follower installs a snapshot, and the power fails at every call, also while an interrupted install is
+//! finished. After each crash the member has either the old or the new state, and all acknowledged entries.
 
 use std::error::Error;
 use std::io::Cursor;
@@ -254,7 +254,8 @@ fn run(disk: &Disk, reference: &Reference, random: &mut Random) -> Outcome<Membe
     Ok(member)
 }
 
-/// Starts on the disk that a crash left: no acknowledged entry is lost, and the member can append and install.
+/// Starts on the disk that a crash left: no acknowledged entry is lost, and the member can append and
+/// install.
 fn recover(disk: &Disk, acknowledged: u64, reference: &Reference) -> Outcome<Member> {
     let mut member = Member::start(disk)?;
     assert!(member.applied() >= acknowledged, "{} of {acknowledged} entries", member.applied());

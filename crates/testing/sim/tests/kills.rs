@@ -1,5 +1,5 @@
-//! A process is killed at every call. The next one finds the page cache, which may have more than the disk. Then the power
-//! fails.
+//! A process is killed at every call. The next one finds the page cache, which may have more than the disk.
+//! Then the power fails.
 
 use sim::checker::{compare, run_workload};
 use sim::{Check, CrashPoint, Disk, DiskFailure, History, Image, Member, Plan, Random};
@@ -10,13 +10,13 @@ const COMMANDS: u64 = 40;
 #[derive(Clone, Copy, Debug)]
 enum End {
     Killed,
-    /// A call of the log failed, and the member stopped. Data that a failed sync did not write is still in the page cache,
-    /// and no later sync writes it.
+    /// A call of the log failed, and the member stopped. Data that a failed sync did not write is still in
+    /// the page cache, and no later sync writes it.
     LogFailed,
 }
 
-/// Runs a process that ends at the `n`-th call, another one on the same page cache, and then crashes of that one. `None` if
-/// the first process makes fewer calls.
+/// Runs a process that ends at the `n`-th call, another one on the same page cache, and then crashes of that
+/// one. `None` if the first process makes fewer calls.
 fn end_at(n: u64, end: End, seed: u64) -> Option<u64> {
     let plan = Plan { catch_up: seed % 3, ..Plan::default() };
     let disk = Disk::new(&Image::default());

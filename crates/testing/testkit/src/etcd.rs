@@ -12,7 +12,8 @@ pub fn etcd_directory() -> Option<PathBuf> {
     std::env::var_os("CAIRN_ETCD_BIN_DIR").filter(|directory| !directory.is_empty()).map(PathBuf::from)
 }
 
-/// The directory of [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system` runs such tests if etcd is installed.
+/// The directory of [`etcd_directory`], for a test with `#[ignore = "needs etcd"]`. `scripts/test/system`
+/// runs such tests if etcd is installed.
 ///
 /// # Panics
 /// If `CAIRN_ETCD_BIN_DIR` is not set.

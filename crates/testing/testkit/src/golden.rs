@@ -7,12 +7,15 @@
 //! a=1
 //! ```
 //!
-//! Empty lines separate a script into *blocks*. The blocks of one script share a *session*, which is the state under test. `UPDATE_GOLDEN=1` rewrites the expected output; review the difference before you commit it.
+//! Empty lines separate a script into *blocks*. The blocks of one script share a *session*, which is the
+//! state under test. `UPDATE_GOLDEN=1` rewrites the expected output; review the difference before you commit
+//! it.
 
 use std::fs;
 use std::path::Path;
 
-/// Runs each script in `tests/golden` of the package under test, line by line. `start` creates a script's session, and `run` executes one line and returns its output.
+/// Runs each script in `tests/golden` of the package under test, line by line. `start` creates a script's
+/// session, and `run` executes one line and returns its output.
 ///
 /// # Panics
 /// If a script's output differs from its expected output, or if there are no scripts.
@@ -96,7 +99,8 @@ fn replay(script: &str, mut run: impl FnMut(&str) -> String) -> String {
     blocks.collect::<Vec<_>>().join("\n\n") + "\n"
 }
 
-/// Describes how the golden file differs from `actual`, if it does. If `update` is set, first overwrites the file with `actual`.
+/// Describes how the golden file differs from `actual`, if it does. If `update` is set, first overwrites the
+/// file with `actual`.
 fn compare(path: &Path, actual: &str, update: bool) -> Option<String> {
     if update {
         fs::write(path, actual).expect("golden files can be written");

@@ -9,7 +9,8 @@
 //! | start servers that are killed when the test ends | [`Member`] for the command line, [`Process`], [`Etcd`] |
 //! | wait for another thread | [`wait_until`] |
 //!
-//! `cairn-raft` and `cairn-raft-io` have their own helpers, since they are published and their tests must run without this crate.
+//! `cairn-raft` and `cairn-raft-io` have their own helpers, since they are published and their tests must run
+//! without this crate.
 
 mod corpus;
 mod etcd;

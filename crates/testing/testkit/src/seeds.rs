@@ -1,6 +1,8 @@
 //! Runs a randomized test with many seeds.
 //!
-//! By default, a test runs the first tenth of its seeds. `SEEDS=all` runs all of them, and `SEEDS=5000` runs 5,000 seeds, starting at the first. A seed that fails is printed, and `SEED=7 cargo test …` replays it alone.
+//! By default, a test runs the first tenth of its seeds. `SEEDS=all` runs all of them, and `SEEDS=5000` runs
+//! 5,000 seeds, starting at the first. A seed that fails is printed, and `SEED=7 cargo test …` replays it
+//! alone.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,7 +39,9 @@ impl Sample {
         Sample { seeds: first..first + count, all: length, is_replay: first_seed.is_some() && count == 1 }
     }
 
-    /// Asserts that the runs covered the case `what`, which occurred `count` times. With all seeds, `count` must exceed `floor`. A smaller sample varies more, so it must exceed only half of its proportional share of `floor`. The replay of a single seed is exempt.
+    /// Asserts that the runs covered the case `what`, which occurred `count` times. With all seeds, `count`
+    /// must exceed `floor`. A smaller sample varies more, so it must exceed only half of its proportional
+    /// share of `floor`. The replay of a single seed is exempt.
     ///
     /// # Panics
     /// If the count is too low.
@@ -50,7 +54,9 @@ impl Sample {
         println!("{report}");
     }
 
-    /// Like [`Sample::reached`], for a case so rare that any change to the simulation could remove it from the sample. While `count` is zero, extends the sample: `run` gets the test's next seed, and returns how often the case occurred.
+    /// Like [`Sample::reached`], for a case so rare that any change to the simulation could remove it from
+    /// the sample. While `count` is zero, extends the sample: `run` gets the test's next seed, and returns
+    /// how often the case occurred.
     #[track_caller]
     pub fn pursue(mut self, what: &str, mut count: u64, floor: u64, run: impl Fn(u64) -> u64) {
         let is_whole = |sample: &Sample| sample.seeds.end - sample.seeds.start >= sample.all;
@@ -113,7 +119,8 @@ impl Bounds {
     }
 }
 
-/// Runs seeds until one of the bounds is reached. `add` receives each seed with its result and its CPU time. The calls of `add` are serialized, but not ordered by seed. A panic counts as a failure.
+/// Runs seeds until one of the bounds is reached. `add` receives each seed with its result and its CPU time.
+/// The calls of `add` are serialized, but not ordered by seed. A panic counts as a failure.
 pub fn run<T>(
     bounds: Bounds,
     run: impl Fn(u64) -> Result<T, String> + Sync,

@@ -1,4 +1,5 @@
-//! A member and its clients in steps of a second. The process uses what the calls really allocate, which their estimates exceed.
+//! A member and its clients in steps of a second. The process uses what the calls really allocate, which
+//! their estimates exceed.
 
 use testkit::Random;
 
@@ -72,7 +73,8 @@ fn run(seed: u64, seen: &mut Seen) {
     let class = |at: usize| if at == 7 { Class::Priority } else { Class::Normal };
     let clients: Vec<_> =
         (0..1 << pick(6)).map(|at| Client { class: class(at), ..client(["a", "b"][at % 2]) }).collect();
-    // Each seed has its own mix. Callers repeat their calls, so that new ones keep arriving behind those that wait.
+    // Each seed has its own mix. Callers repeat their calls, so that new ones keep arriving behind those that
+    // wait.
     let callers = 20 + pick(150);
     let stalled_in_100 = pick(3);
     let watchers_per_second = pick(3);

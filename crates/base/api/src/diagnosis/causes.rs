@@ -23,7 +23,8 @@ const SHARED: [Kind; 9] = [
 /// The problems that members report about a peer.
 const OF_PEER: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::MemberBehind];
 
-/// Returns one entry for each cause, the most severe first. A missing leader and a full quota absorb the problems that accompany them.
+/// Returns one entry for each cause, the most severe first. A missing leader and a full quota absorb the
+/// problems that accompany them.
 pub fn causes(reports: &[Report]) -> Vec<Cause> {
     let mut found = merged(reports);
     for report in reports {
@@ -35,7 +36,8 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         let mut outage = found.remove(at);
         let parts = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
         for part in found.extract_if(.., |one| one.is(&parts)) {
-            // The usual advice about an absent member assumes a quorum. So its line is left out if it has other details.
+            // The usual advice about an absent member assumes a quorum. So its line is left out if it has
+            // other details.
             let is_absent = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
             outage.details.extend((!is_absent || part.details.is_empty()).then(|| part.line()));
             outage.details.extend(part.details);
@@ -108,7 +110,8 @@ fn is_among(problem: &Problem, kinds: &[Kind]) -> bool {
     kinds.iter().any(|kind| problem.is(*kind))
 }
 
-/// Returns the key under which problems of one name are merged, and whether the texts of further reporters add facts and should be kept as details.
+/// Returns the key under which problems of one name are merged, and whether the texts of further reporters
+/// add facts and should be kept as details.
 fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String, bool) {
     let subject = problem.subject.as_str();
     let is_link = || reports.iter().any(|one| one.name == subject && one.is_up(reports));
@@ -125,10 +128,13 @@ fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String
     }
 }
 
-/// Merges the problems into one entry for each name, severity and [`identity`]. Severity counts because a read replica reports as a warning what is an error elsewhere.
+/// Merges the problems into one entry for each name, severity and [`identity`]. Severity counts because a
+/// read replica reports as a warning what is an error elsewhere.
 fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     let mut problems = all(reports);
-    // Each entry shows the text of its first problem, so the best advice is sorted first. A problem with a command has the most exact advice. `cairn alarm disarm` comes after other commands, because the member that advises it may be the only one with free space.
+    // Each entry shows the text of its first problem, so the best advice is sorted first. A problem with a
+    // command has the most exact advice. `cairn alarm disarm` comes after other commands, because the member
+    // that advises it may be the only one with free space.
     problems.sort_by_key(|(_, one)| (one.command.is_empty(), one.command == "cairn alarm disarm"));
     let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
     let mut found = Vec::new();
@@ -154,13 +160,15 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     found
 }
 
-/// If a member has sent no overview, adds the reason: to the entry about its lost connection, or else as an entry of its own.
+/// If a member has sent no overview, adds the reason: to the entry about its lost connection, or else as an
+/// entry of its own.
 fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
     let Err(why) = report.overview else { return };
     let is_about = |one: &Entry| one.is(&OF_PEER) && one.subjects.contains(report.name);
     let is_disconnected = |one: &Entry| is_about(one) && one.is(&[Kind::MemberDisconnected]);
     if !report.is_up(reports) {
-        // A hanging member's links stall before they close. Drop those symptoms, and keep only the disconnection.
+        // A hanging member's links stall before they close. Drop those symptoms, and keep only the
+        // disconnection.
         found.retain(|one| !is_about(one) || is_disconnected(one));
     }
     if let Some(entry) = found.iter_mut().find(|one| is_disconnected(one)) {

@@ -1,9 +1,11 @@
-//! Derives problems for a member that runs etcd. etcd reports no named problems, so they are inferred from the size of its database and from the errors in its status.
+//! Derives problems for a member that runs etcd. etcd reports no named problems, so they are inferred from
+//! the size of its database and from the errors in its status.
 
 use crate::cairnpb::{OverviewResponse, Problem};
 use crate::problems::{self, Kind};
 
-/// The problems of an etcd member. They get no command, so that merging prefers the text of a Cairn member with the same problem.
+/// The problems of an etcd member. They get no command, so that merging prefers the text of a Cairn member
+/// with the same problem.
 pub(super) fn problems(own: &OverviewResponse) -> Vec<Problem> {
     let quota = problems::of_quota(own.db_size_in_use.unsigned_abs(), own.quota.max(0).unsigned_abs());
     let found = own.advice.iter().map(|text| of_error(text)).chain(quota);

@@ -1,6 +1,7 @@
 //! Finds the replicas of a cluster, and their problems, in the overviews of the members.
 //!
-//! Each replica reports every second to its *source*, the server that it copies from. Overviews include these reports. A report's `silence` is its age in seconds.
+//! Each replica reports every second to its *source*, the server that it copies from. Overviews include these
+//! reports. A report's `silence` is its age in seconds.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,9 @@ pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str)
         let known = replicas.entry((replica.id, &replica.name)).or_insert(replica);
         *known = if replica.silence < known.silence { replica } else { known };
     }
-    // Drop silent replicas that were replaced. One that was promoted, or restarted without its data, reappears with the same name and another ID. One that a Kubernetes Deployment has replaced shares its client URL with its successor.
+    // Drop silent replicas that were replaced. One that was promoted, or restarted without its data,
+    // reappears with the same name and another ID. One that a Kubernetes Deployment has replaced shares its
+    // client URL with its successor.
     let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT_SECONDS));
     let is_replaced = |gone: &Replica| {
         let is_shared = |url: &String| !url.contains("//localhost:") && gone.client_urls.contains(url);

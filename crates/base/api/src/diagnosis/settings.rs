@@ -1,6 +1,8 @@
 //! Finds lasting differences in the [settings that clients can notice](crate::settings::noticed_by_clients).
 //!
-//! A rolling change restarts one process after the other, so settings may differ for a while. A difference is reported only once all members have run for [`SETTLED_SECONDS`] seconds. If a replica differs, all replicas must have run that long too.
+//! A rolling change restarts one process after the other, so settings may differ for a while. A difference is
+//! reported only once all members have run for [`SETTLED_SECONDS`] seconds. If a replica differs, all
+//! replicas must have run that long too.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! Decides which member or replica a problem is about.
 //!
-//! A member sees only its own end of a link, so a slow member and its healthy peers all report each other. The subject of a
-//! faulty link is the end that has more faulty links. If both ends have equally many, the subject is the link, and both are named.
+//! A member sees only its own end of a link, so a slow member and its healthy peers all report each other.
+//! The subject of a faulty link is the end that has more faulty links. If both ends have equally many, the
+//! subject is the link, and both are named.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -24,7 +25,8 @@ const OF_PROCESS: [Kind; 7] = [
     Kind::SettingsDiffer,
 ];
 
-/// The names of the members and replicas that a problem from [`super::all`] is about. Empty if the problem is about its reporter, or about the whole cluster.
+/// The names of the members and replicas that a problem from [`super::all`] is about. Empty if the problem is
+/// about its reporter, or about the whole cluster.
 pub fn subjects<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Vec<&'a str> {
     let subject = problem.subject.as_str();
     if subject.is_empty() || !OF_LINK.iter().chain(&OF_PROCESS).any(|kind| problem.is(*kind)) {
@@ -57,7 +59,8 @@ pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) 
     problem.subject = name;
 }
 
-/// Whether a problem is about a link, so that either end may be at fault. A lost link to a member that is down does not count.
+/// Whether a problem is about a link, so that either end may be at fault. A lost link to a member that is
+/// down does not count.
 fn is_link(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
     let is_up = || reports.iter().any(|one| one.name == problem.subject && one.is_up(reports));
     let is_of_link = OF_LINK.iter().any(|kind| problem.is(*kind));
@@ -74,8 +77,8 @@ fn culprit<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> O
     }
 }
 
-/// The members whose links to the member `name` have a fault like `fault`, whichever end reports it. A link that stalls and one
-/// that is down count alike, since the links of a slow member change between the two.
+/// The members whose links to the member `name` have a fault like `fault`, whichever end reports it. A link
+/// that stalls and one that is down count alike, since the links of a slow member change between the two.
 fn far_ends<'a>(name: &str, fault: &Problem, reports: &[Report<'a>]) -> BTreeSet<&'a str> {
     let is_alike = |one: &Problem| one.is(Kind::SecretDiffers) == fault.is(Kind::SecretDiffers);
     let mut ends = BTreeSet::new();

@@ -1,6 +1,8 @@
 //! Finds the causes of slow requests that lie in the machines of a cluster and in the network between them.
 //!
-//! A *window* has the measurements of all processes for 30 seconds. Members send each other *probes* to measure their links. Once a process has a cause, it is *explained*, and the later checks skip it. `is_newest` is true for the current window.
+//! A *window* has the measurements of all processes for 30 seconds. Members send each other *probes* to
+//! measure their links. Once a process has a cause, it is *explained*, and the later checks skip it.
+//! `is_newest` is true for the current window.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,8 @@ const CHECK_CPU: &str =
 const CHECK_DISK: &str = "Check the disk and what else writes to it, or move --wal-dir to a faster one.";
 const CHECK_NETWORK: &str = "Check the network between their peer URLs.";
 
-/// Finds members that are down or cut off, and the lack of a leader. A member that has reconnected is reported only if requests were slow in this window.
+/// Finds members that are down or cut off, and the lack of a leader. A member that has reconnected is
+/// reported only if requests were slow in this window.
 pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
     let members = window.members();
     if is_newest && !members.is_empty() && members.iter().all(|one| !one.process.has_leader) {
@@ -69,7 +72,8 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
     }
 }
 
-/// Finds members that are connected, but too slow to send a report. Without their own measurements, a lack of CPU time cannot be distinguished from a slow network.
+/// Finds members that are connected, but too slow to send a report. Without their own measurements, a lack of
+/// CPU time cannot be distinguished from a slow network.
 pub(super) fn find_unresponsive(window: &mut Window<'_>) {
     let members = window.members();
     let peers = members.iter().flat_map(|one| &one.activity.links).map(|link| link.peer.as_str());
@@ -98,7 +102,8 @@ fn cpu_wait(one: &Measured<'_>) -> f64 {
     one.per_second(one.activity.cpu_wait)
 }
 
-/// Whether a process waits for a CPU much of the time, and much longer than it runs. A process that only competes with its own threads waits less than that.
+/// Whether a process waits for a CPU much of the time, and much longer than it runs. A process that only
+/// competes with its own threads waits less than that.
 fn is_starved(one: &Measured<'_>) -> bool {
     cpu_wait(one) >= 0.2 && one.activity.cpu_wait >= 4.0 * one.activity.cpu_use
 }
@@ -158,7 +163,8 @@ pub(super) fn find_slow_disks(window: &mut Window<'_>) {
     slow.retain(has_slow_disk);
     slow.sort_by(|a, b| b.activity.slow_sync_seconds.total_cmp(&a.activity.slow_sync_seconds));
     let Some(&slowest) = slow.first() else { return };
-    // Processes that share a disk have some slow syncs together, so one that is far slower is the only finding.
+    // Processes that share a disk have some slow syncs together, so one that is far slower is the only
+    // finding.
     slow.retain(|one| 3.0 * one.activity.slow_sync_seconds >= slowest.activity.slow_sync_seconds);
     window.explained.extend(slow.iter().map(Measured::name));
     let members = window.members().len();
@@ -193,7 +199,9 @@ struct BadLink<'a> {
     fault: [String; 2],
 }
 
-/// Describes the fault of a link, if the probes of one end show one. A long round trip is normal in many clusters, so it is a fault only if `counts_distance` is set. Probes also fail while a member restarts, so failures count only if the link `is_down` now.
+/// Describes the fault of a link, if the probes of one end show one. A long round trip is normal in many
+/// clusters, so it is a fault only if `counts_distance` is set. Probes also fail while a member restarts, so
+/// failures count only if the link `is_down` now.
 fn link_fault(link: &LinkActivity, is_down: bool, counts_distance: bool) -> Option<[String; 2]> {
     let late_share = link.late_probes as f64 / link.probes.max(1) as f64;
     let (verbs, evidence) = if is_down && link.failed_probes >= 3 {
@@ -212,12 +220,14 @@ fn link_fault(link: &LinkActivity, is_down: bool, counts_distance: bool) -> Opti
 /// Finds links that lose packets or are slow. If they have one end in common, that member is the subject.
 pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
     let members = window.members();
-    // If all members wait for a CPU, all their probes are slow. So round trips count only if some link is fast, or no member waits.
+    // If all members wait for a CPU, all their probes are slow. So round trips count only if some link is
+    // fast, or no member waits.
     let is_fast = |link: &LinkActivity| link.probes > 0 && slow_share(link) < 0.1;
     let has_fast_link = members.iter().flat_map(|one| &one.activity.links).any(is_fast);
     let counts_distance =
         window.is_slow() && (has_fast_link || members.iter().all(|one| cpu_wait(one) < 0.1));
-    // Skip the links of a member whose probes are delayed for another reason. Every cause except a slow disk delays them.
+    // Skip the links of a member whose probes are delayed for another reason. Every cause except a slow disk
+    // delays them.
     let delays_probes = |name: &str| {
         let has_disk =
             |subject: &str| window.findings.iter().any(|one| one.cause == "disk" && one.subject == subject);
@@ -259,7 +269,8 @@ pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
     window.explained.extend(bad.iter().flat_map(|link| link.ends));
 }
 
-/// If requests were slow and nothing has explained that, checks the general causes: high load, a lack of CPU time on all members, an election, and a replica's distance from the cluster.
+/// If requests were slow and nothing has explained that, checks the general causes: high load, a lack of CPU
+/// time on all members, an election, and a replica's distance from the cluster.
 pub(super) fn find_general_causes(window: &mut Window<'_>) {
     if !window.is_slow() || !window.explained.is_empty() {
         return;
@@ -269,7 +280,8 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
     let leader_changes = members.iter().map(|one| one.activity.leader_changes).max().unwrap_or(0);
     let slow_replica = window.all.iter().copied().find(|one| {
         let longest_stage = one.activity.stages.unwrap_or_default().ranked()[0].0;
-        // A replica's requests always need an extra hop, so noise alone makes a few of them slow. Require that most are.
+        // A replica's requests always need an extra hop, so noise alone makes a few of them slow. Require
+        // that most are.
         let are_most_slow = 2 * one.activity.slow_requests > one.activity.requests;
         one.process.is_replica && one.is_slow() && are_most_slow && longest_stage == "quorum"
     });

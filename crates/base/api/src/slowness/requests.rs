@@ -1,6 +1,8 @@
 //! Finds the causes of slow requests that lie in the requests of clients.
 //!
-//! A *window* has the measurements of all processes for 30 seconds. Each process sums its notable requests in *groups*, by client, key or error, and by the [`Reason`] for recording them. Once a process has a cause, it is *explained*, and the later checks skip it.
+//! A *window* has the measurements of all processes for 30 seconds. Each process sums its notable requests in
+//! *groups*, by client, key or error, and by the [`Reason`] for recording them. Once a process has a cause,
+//! it is *explained*, and the later checks skip it.
 
 use super::{Measured, Window};
 use crate::activity::shown_duration;
@@ -8,18 +10,21 @@ use crate::binary_size;
 use crate::cairnpb::RequestGroup;
 use crate::cairnpb::request_group::Reason;
 
-/// Large lists are reported from this many bytes per second, or if they keep a process busy for [`NOTABLE_SHARE`] of the time.
+/// Large lists are reported from this many bytes per second, or if they keep a process busy for
+/// [`NOTABLE_SHARE`] of the time.
 const LIST_BYTES_PER_SECOND: f64 = 2e6;
 
 /// Slow requests of one kind are reported if their total duration is at least this share of the window.
 const NOTABLE_SHARE: f64 = 0.1;
 
-/// A key with at least this many writes per second is hot. Kubernetes writes none of its keys more than a few times per second.
+/// A key with at least this many writes per second is hot. Kubernetes writes none of its keys more than a few
+/// times per second.
 const HOT_WRITES_PER_SECOND: f64 = 15.0;
 /// A key with at least this many reads per second is hot.
 const HOT_READS_PER_SECOND: f64 = 500.0;
 
-/// An error is reported if it occurs this often in a window. Fewer are part of ordinary use, such as a read of a revision that was just compacted.
+/// An error is reported if it occurs this often in a window. Fewer are part of ordinary use, such as a read
+/// of a revision that was just compacted.
 const NOTABLE_ERRORS: i64 = 5;
 
 /// A client counts as frozen if it has left a response unread for so many seconds.
@@ -83,7 +88,8 @@ fn served<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<Served<'a>> {
     all
 }
 
-/// Finds clients whose lists are large and frequent. Many clients can be the cause together, and the heaviest is then named.
+/// Finds clients whose lists are large and frequent. Many clients can be the cause together, and the heaviest
+/// is then named.
 pub(super) fn find_large_lists(window: &mut Window<'_>) {
     for (reason, manner, next_step) in [
         (

@@ -66,7 +66,8 @@ fn as_json(pair: &KeyValue, is_key_only: bool) -> Value {
     fields
 }
 
-/// Prints each key and each value on a line. A pipe gets the stored bytes, as from etcdctl. A terminal, or `--yaml`, gets a human-readable form.
+/// Prints each key and each value on a line. A pipe gets the stored bytes, as from etcdctl. A terminal, or
+/// `--yaml`, gets a human-readable form.
 fn write_lines(call: &Call, pairs: &[KeyValue], to: &mut impl Write) -> io::Result<()> {
     let is_human_readable = call.flags.is_set("yaml") || tty::stdout().is_terminal();
     let shown = |bytes: &Bytes| match is_human_readable {

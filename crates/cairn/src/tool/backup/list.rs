@@ -1,4 +1,5 @@
-//! `cairn backup list`: shows the backups whose objects all exist, and reports the objects that are missing or damaged.
+//! `cairn backup list`: shows the backups whose objects all exist, and reports the objects that are missing
+//! or damaged.
 
 use api::human_size;
 use backup::{Catalog, Full, Gap, Manifest, Moment, Timeline, time_text};

@@ -2,12 +2,16 @@
 //!
 //! These released differences are left out:
 //!
-//! - A file needs no `advertise-client-urls`, accepts `discovery-fallback: proxy`, and prefixes an error with its line.
+//! - A file needs no `advertise-client-urls`, accepts `discovery-fallback: proxy`, and prefixes an error with
+//!   its line.
 //! - As in etcd, `discovery-srv-name` clears the default of `initial-cluster`, except in a file.
 //! - Values in a file are quoted here, since YAML has its own rules for bare words.
-//! - A variable or key of a feature that is off is ignored with a warning, but its flag is refused or reported.
-//! - Commands need two dashes. etcdctl's own flags follow the names of the command, and `etcd` lacks etcdctl's commands.
-//! - `--prefix` is a switch of some commands and has a value in others, so before a command that value needs `=`.
+//! - A variable or key of a feature that is off is ignored with a warning, but its flag is refused or
+//!   reported.
+//! - Commands need two dashes. etcdctl's own flags follow the names of the command, and `etcd` lacks
+//!   etcdctl's commands.
+//! - `--prefix` is a switch of some commands and has a value in others, so before a command that value needs
+//!   `=`.
 #![allow(clippy::unwrap_used)]
 
 use go_compat::command::known;

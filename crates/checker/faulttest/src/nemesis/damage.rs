@@ -1,4 +1,5 @@
-//! Corrupts or truncates the files of a minority of the members. A damaged member may refuse to start or exit later, but its responses are checked like all others.
+//! Corrupts or truncates the files of a minority of the members. A damaged member may refuse to start or exit
+//! later, but its responses are checked like all others.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +20,8 @@ use crate::schedule::{Fault, ScheduledFault};
 const BLOCK: usize = 4_096;
 
 impl Nemesis<'_> {
-    /// Stops the target members, damages their files, and restarts them. They are replaced afterwards even if they serve, because undetected damage could otherwise accumulate on a majority.
+    /// Stops the target members, damages their files, and restarts them. They are replaced afterwards even if
+    /// they serve, because undetected damage could otherwise accumulate on a majority.
     pub(super) async fn damage(
         &self,
         scheduled: ScheduledFault,
@@ -27,14 +29,16 @@ impl Nemesis<'_> {
         random: Random,
     ) -> Result<()> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
-        // Raft assumes that voters forget nothing. So the other members must first have every entry that the targets have acknowledged.
+        // Raft assumes that voters forget nothing. So the other members must first have every entry that the
+        // targets have acknowledged.
         self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
             .await?;
         let result = self.run_damaged(scheduled, targets, random).await;
         self.replace(targets).await.and(result)
     }
 
-    /// Damages one file of each stopped target, and starts the target. The hashes of the targets that serve are compared with that of a healthy member.
+    /// Damages one file of each stopped target, and starts the target. The hashes of the targets that serve
+    /// are compared with that of a healthy member.
     async fn run_damaged(
         &self,
         scheduled: ScheduledFault,
@@ -82,7 +86,8 @@ impl Nemesis<'_> {
     }
 }
 
-/// Picks the file to damage: the last WAL segment, or the database. etcd's database has no checksums, so it is a candidate only if `is_requested`, which means that the user named the fault in `--faults`.
+/// Picks the file to damage: the last WAL segment, or the database. etcd's database has no checksums, so it
+/// is a candidate only if `is_requested`, which means that the user named the fault in `--faults`.
 fn choose_file(directory: &Path, is_requested: bool, random: &mut Random) -> Result<PathBuf> {
     let wal = Path::new("member/wal");
     let entries = directory.join(wal).read_dir().into_iter().flatten().flatten();
@@ -95,7 +100,8 @@ fn choose_file(directory: &Path, is_requested: bool, random: &mut Random) -> Res
     Ok(random.pick(&files))
 }
 
-/// Truncates a file or flips some of its bits, and returns a description of the damage. Only non-zero bytes are chosen, because most of a file can be preallocated space.
+/// Truncates a file or flips some of its bits, and returns a description of the damage. Only non-zero bytes
+/// are chosen, because most of a file can be preallocated space.
 fn damage_file(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();

@@ -1,6 +1,7 @@
 //! The faults that remove and add members. They also work while other faults keep members from responding.
 //!
-//! A request may take effect despite an error, so each attempt first reads the member list to see what is left to do. A change is complete when the member list of every remaining member shows it.
+//! A request may take effect despite an error, so each attempt first reads the member list to see what is
+//! left to do. A change is complete when the member list of every remaining member shows it.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api::etcdserverpb::{
@@ -33,11 +34,13 @@ impl Nemesis<'_> {
             cluster.set_membership(run, index, MembershipState::Removed);
             self.remove(index).await?;
         }
-        // The removed members keep running for a while. They may not know of their removal, or be restarted, and must not serve their stale data.
+        // The removed members keep running for a while. They may not know of their removal, or be restarted,
+        // and must not serve their stale data.
         run.sleep_unless_stopped(scheduled.length).await;
         targets.iter().for_each(|&index| cluster.retire(run, index));
         for &index in targets {
-            // A lone member would lose its quorum if a second voter were added before it has started, so it gets a learner. Otherwise the seed decides.
+            // A lone member would lose its quorum if a second voter were added before it has started, so it
+            // gets a learner. Otherwise the seed decides.
             self.add(index, cluster.regular().len() == 1 || scheduled.seed.is_multiple_of(2)).await?;
         }
         Ok(())
@@ -54,7 +57,8 @@ impl Nemesis<'_> {
         .await
     }
 
-    /// Adds the retired member `index` with a new ID and an empty disk, promotes it if it is a learner, and waits until it serves.
+    /// Adds the retired member `index` with a new ID and an empty disk, promotes it if it is a learner, and
+    /// waits until it serves.
     async fn add(&self, index: usize, is_learner: bool) -> Result<()> {
         let Self { run, cluster, .. } = self;
         let request_addition = async || {
@@ -82,7 +86,8 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Retries `attempt` until it succeeds. Gives up once no process or network fault has been active for [`RECOVERY`]. `verb` and `index` name the action and the member in the error.
+    /// Retries `attempt` until it succeeds. Gives up once no process or network fault has been active for
+    /// [`RECOVERY`]. `verb` and `index` name the action and the member in the error.
     pub(super) async fn retry<T>(
         &self,
         verb: &str,
@@ -109,13 +114,16 @@ impl Nemesis<'_> {
         Ok(list.members.into_iter().find(|member| member.peer_ur_ls == urls))
     }
 
-    /// Queries all regular members. Returns the first that responds, which therefore reaches a quorum, and its member list's entry for `index`.
+    /// Queries all regular members. Returns the first that responds, which therefore reaches a quorum, and
+    /// its member list's entry for `index`.
     async fn first_member_entry(&self, index: usize) -> Result<(usize, Option<Member>)> {
         let query = |via| Box::pin(async move { anyhow::Ok((via, self.member_entry(via, index).await?)) });
         Ok(select_ok(self.cluster.regular().into_iter().map(query)).await?.0)
     }
 
-    /// The ID that all regular members list for `index`, or `None` if none lists it. Fails if their lists differ. The requests are linearizable, so on success each of these members has applied all committed entries.
+    /// The ID that all regular members list for `index`, or `None` if none lists it. Fails if their lists
+    /// differ. The requests are linearizable, so on success each of these members has applied all committed
+    /// entries.
     pub(super) async fn agreed_id(&self, index: usize) -> Result<Option<u64>> {
         let query = async |via| anyhow::Ok(self.member_entry(via, index).await?.map(|member| member.id));
         let ids: Vec<_> = join_all(self.cluster.regular().into_iter().map(query))

@@ -1,4 +1,5 @@
-//! Chooses the servers and the links that a fault acts on, among the servers that other faults have not stopped or removed.
+//! Chooses the servers and the links that a fault acts on, among the servers that other faults have not
+//! stopped or removed.
 
 use anyhow::{Context as _, Result, ensure};
 use process_harness::Random;
@@ -7,7 +8,8 @@ use super::Nemesis;
 use crate::schedule::Fault;
 
 impl Nemesis<'_> {
-    /// Returns the indexes of the servers that `fault` acts on, or an error if no server is suitable. `is_alone` is true if no other fault overlaps with this one.
+    /// Returns the indexes of the servers that `fault` acts on, or an error if no server is suitable.
+    /// `is_alone` is true if no other fault overlaps with this one.
     pub(super) fn targets(
         &self,
         fault: Fault,
@@ -39,7 +41,9 @@ impl Nemesis<'_> {
             }
             Fault::Replace => cluster.replaceable(members, 1),
             Fault::Bitflip | Fault::Truncate => cluster.replaceable(members, 1 + random.below(minority)),
-            // The cluster shrinks to one member only if no other fault overlaps. When one of two members is removed, the other is stuck for good if a fault keeps it from learning that the removal is committed.
+            // The cluster shrinks to one member only if no other fault overlaps. When one of two members is
+            // removed, the other is stuck for good if a fault keeps it from learning that the removal is
+            // committed.
             Fault::Resize if is_alone && random.one_in(2) => {
                 cluster.replaceable(members, cluster.members - 1)
             }
@@ -57,7 +61,8 @@ pub(super) fn between(left: &[usize], right: &[usize]) -> Vec<(usize, usize)> {
     left.iter().flat_map(|&one| right.iter().map(move |&other| (one, other))).collect()
 }
 
-/// The links to cut so that each member of `ring` reaches only its nearest neighbors, just enough of them for a majority.
+/// The links to cut so that each member of `ring` reaches only its nearest neighbors, just enough of them for
+/// a majority.
 pub(super) fn across_ring(ring: &[usize]) -> Vec<(usize, usize)> {
     let size = ring.len();
     let reach = (size / 2).div_ceil(2);

@@ -1,4 +1,5 @@
-//! Draws the report's charts of latency and throughput over time, as one SVG in which each fault is a colored band.
+//! Draws the report's charts of latency and throughput over time, as one SVG in which each fault is a colored
+//! band.
 
 use history_checker::{CheckedRun, Interval, seconds};
 

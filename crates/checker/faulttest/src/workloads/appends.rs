@@ -1,4 +1,5 @@
-//! The workload `appends`: transactions that read lists and append to them. Each list is the value of one key.
+//! The workload `appends`: transactions that read lists and append to them. Each list is the value of one
+//! key.
 //!
 //! A transaction reads its lists at one revision, and writes them back if none has changed since.
 
@@ -27,7 +28,8 @@ const OPERATIONS: u64 = 3;
 /// One operation of a transaction: a key, and the value to append to its list, or `None` to read the list.
 type Operation = (u64, Option<i64>);
 
-/// For each key, its list as space-separated numbers, and its mod revision, which is 0 if the key does not exist.
+/// For each key, its list as space-separated numbers, and its mod revision, which is 0 if the key does not
+/// exist.
 type Lists = BTreeMap<u64, (String, i64)>;
 
 /// Runs random transactions until the run stops. If `writes` is false, they only read.

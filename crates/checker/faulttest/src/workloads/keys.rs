@@ -27,7 +27,8 @@ pub(super) fn current(run: &Run, workload: Workload) -> Round {
     Round::new(run, workload, run.round(ROUND))
 }
 
-/// Formats a version of a key for the history, as `mod-revision key value create-revision version`. The value is `nil` unless the key `exists`.
+/// Formats a version of a key for the history, as `mod-revision key value create-revision
+/// version`. The value is `nil` unless the key `exists`.
 pub(super) fn fields(round: &Round, kv: &KeyValue, exists: bool) -> String {
     let value = optional(exists.then(|| number(&kv.value)));
     format!("{} {} {value} {} {}", kv.mod_revision, round.number_of(&kv.key), kv.create_revision, kv.version)
@@ -69,7 +70,8 @@ pub(super) async fn write(mut worker: Worker) {
     }
 }
 
-/// Creates, updates and deletes keys as Kubernetes does: if the key is unchanged, write it, and otherwise read it.
+/// Creates, updates and deletes keys as Kubernetes does: if the key is unchanged, write it, and otherwise
+/// read it.
 pub(super) async fn update(mut worker: Worker) {
     let run = Rc::clone(&worker.run);
     // Long values fill the buffers of slow watchers, but would also fill a cluster that is never compacted.
@@ -123,12 +125,15 @@ pub(super) async fn update(mut worker: Worker) {
     }
 }
 
-/// Whether a write transaction may also read a compacted revision, which must abort the transaction on every member. Members that disagree about the abort stay diverged, which hides all other bugs. So this is tried only near the end of a run, and never on the user's cluster.
+/// Whether a write transaction may also read a compacted revision, which must abort the transaction on every
+/// member. Members that disagree about the abort stay diverged, which hides all other bugs. So this is tried
+/// only near the end of a run, and never on the user's cluster.
 fn may_abort(run: &Run) -> bool {
     !run.options.is_external && run.recorder.now() > run.options.length * 9 / 10
 }
 
-/// Lists all keys of the round, at once or in pages, at the current or an earlier revision. Returns the revision that it read, if it succeeded.
+/// Lists all keys of the round, at once or in pages, at the current or an earlier revision. Returns the
+/// revision that it read, if it succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
     let ago = if worker.random.one_in(4) { worker.random.below(MAX_REVISIONS_BACK) } else { 0 };
     let limit = worker.random.pick(&[0, 3]);

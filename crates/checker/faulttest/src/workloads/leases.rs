@@ -15,7 +15,8 @@ use crate::run::Connection;
 use crate::worker::OperationError::{Failed, Rejected, Unknown};
 use crate::worker::{Outcome, Worker, done};
 
-/// The seconds during which a round gets new keys. Its keys are read for twice as long, to observe their expiry.
+/// The seconds during which a round gets new keys. Its keys are read for twice as long, to observe their
+/// expiry.
 const ROUND: u64 = 10;
 
 /// Repeatedly grants a lease with one key, renews it a few times, and sometimes revokes it.
@@ -54,7 +55,8 @@ pub(super) async fn hold(mut worker: Worker) {
 /// Sends one keep-alive. The outcome has the new TTL, or is a rejection if the lease no longer exists.
 async fn renew(connection: Connection, id: i64) -> Outcome {
     let (_open, closed) = tokio::sync::oneshot::channel::<()>();
-    // The request stream stays open until this function returns, because a proxy drops the response if that stream closes first.
+    // The request stream stays open until this function returns, because a proxy drops the response if that
+    // stream closes first.
     let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending()).take_until(closed);
     let mut responses =
         connection.client.open(Method::LeaseKeepAlive, requests, false).await.map_err(Unknown)?;

@@ -1,6 +1,9 @@
-//! The workloads `locks` and `elections`: a client holds a lock or the leadership for a while, and writes to a key that only the holder may write.
+//! The workloads `locks` and `elections`: a client holds a lock or the leadership for a while, and writes to
+//! a key that only the holder may write.
 //!
-//! The holder loses the lock or the leadership when its lease expires, even if it does not notice. So it writes with a fencing *token*: the revision at which its key in the queue of waiters was created. Each write has the condition that this key still exists.
+//! The holder loses the lock or the leadership when its lease expires, even if it does not notice. So it
+//! writes with a fencing *token*: the revision at which its key in the queue of waiters was created. Each
+//! write has the condition that this key still exists.
 
 use std::time::Duration;
 
@@ -51,19 +54,22 @@ impl Resource {
     }
 }
 
-/// Repeatedly acquires the resource, writes, and releases it or lets the lease expire. A last write with the stale token follows, which the server must refuse.
+/// Repeatedly acquires the resource, writes, and releases it or lets the lease expire. A last write with the
+/// stale token follows, which the server must refuse.
 pub(super) async fn compete(mut worker: Worker, kind: Workload) {
     while !worker.run.is_stopped() {
         let resource = Resource::of_this_round(&worker, kind);
         read(&mut worker, &resource).await;
         let Some(key) = acquire(&mut worker, &resource).await else { continue };
-        // After a write that did not succeed, the client stops writing with this token: if the outcome is unknown, later values could be applied before it.
+        // After a write that did not succeed, the client stops writing with this token: if the outcome is
+        // unknown, later values could be applied before it.
         let mut may_write = true;
         for _ in 0..=worker.random.below(2) {
             may_write = may_write && write(&mut worker, &resource, &key).await;
         }
         if worker.random.one_in(25) {
-            // The client simulates a long pause of its process, so that its lease expires and another client becomes the holder.
+            // The client simulates a long pause of its process, so that its lease expires and another client
+            // becomes the holder.
             let pause = Duration::from_secs(TTL.unsigned_abs()) + worker.between(200, 1_200);
             worker.run.sleep_unless_stopped(pause).await;
         } else {
@@ -75,7 +81,8 @@ pub(super) async fn compete(mut worker: Worker, kind: Workload) {
     }
 }
 
-/// Acquires the lock or wins the election. Returns the client's key in the queue, whose `rev` is the fencing token, or `None` on failure.
+/// Acquires the lock or wins the election. Returns the client's key in the queue, whose `rev` is the fencing
+/// token, or `None` on failure.
 async fn acquire(worker: &mut Worker, resource: &Resource) -> Option<LeaderKey> {
     let mut acquired = None;
     let mut granted = None;
@@ -87,12 +94,14 @@ async fn acquire(worker: &mut Worker, resource: &Resource) -> Option<LeaderKey> 
         let name = resource.name.clone();
         let wait = 2 * connection.limit;
         let key = if resource.is_lock {
-            // An error counts as a failure, since a client that does not learn its token cannot act as the holder.
+            // An error counts as a failure, since a client that does not learn its token cannot act as the
+            // holder.
             let key = connection.call_within(LockRequest { name, lease }, wait).await.map_err(Failed)?.key;
             let found = connection.call(get(&String::from_utf8_lossy(&key))).await.map_err(Failed)?;
             LeaderKey { key, rev: found.kvs.first().ok_or(Rejected)?.create_revision, ..LeaderKey::default() }
         } else {
-            // After an error the outcome is unknown: the client may have been elected, and observers may have seen that.
+            // After an error the outcome is unknown: the client may have been elected, and observers may have
+            // seen that.
             let campaign = CampaignRequest { name, lease, value: bytes(&value) };
             connection.call_within(campaign, wait).await.map_err(Unknown)?.leader.unwrap_or_default()
         };
@@ -100,13 +109,15 @@ async fn acquire(worker: &mut Worker, resource: &Resource) -> Option<LeaderKey> 
     };
     let has_failed = !worker.operate(&resource.file, function, &value, work).await;
     if let Some(id) = granted.filter(|_| has_failed) {
-        // The lease is revoked because its key would block the queue, for as long as Raft elections keep extending the lease.
+        // The lease is revoked because its key would block the queue, for as long as Raft elections keep
+        // extending the lease.
         let _ = worker.run.call_any(LeaseRevokeRequest { id }).await;
     }
     acquired
 }
 
-/// Writes the guarded key with the fencing token, or proclaims a value to an election's observers. Returns whether that succeeded.
+/// Writes the guarded key with the fencing token, or proclaims a value to an election's observers. Returns
+/// whether that succeeded.
 async fn write(worker: &mut Worker, resource: &Resource, key: &LeaderKey) -> bool {
     let new = worker.run.new_value().to_string();
     let value = format!("[{} {new}]", key.rev);

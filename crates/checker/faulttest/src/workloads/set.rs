@@ -1,4 +1,5 @@
-//! The workload `set`, as in Jepsen: clients add elements, each as a key of its own, and list them. After the last fault, all sets are read again to detect lost writes.
+//! The workload `set`, as in Jepsen: clients add elements, each as a key of its own, and list them. After the
+//! last fault, all sets are read again to detect lost writes.
 
 use api::etcdserverpb::RangeRequest;
 use history_checker::Workload;
@@ -29,7 +30,8 @@ pub(super) async fn run(mut worker: Worker) {
     }
 }
 
-/// Lists the keys of a round, and records their numbers as an operation named `function`. Returns whether the read succeeded.
+/// Lists the keys of a round, and records their numbers as an operation named `function`. Returns whether the
+/// read succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> bool {
     let serializable = worker.run.options.plants("serializable") && function == "read";
     let request = RangeRequest { keys_only: true, serializable, ..list(&round.prefix) };
@@ -40,7 +42,8 @@ pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> 
     worker.operate(&round.file, function, "nil", work).await
 }
 
-/// Records a final read of every set. A failed read is retried at the next endpoint, and all are given up if one set stays unreadable for [`LONG_TIMEOUT`].
+/// Records a final read of every set. A failed read is retried at the next endpoint, and all are given up if
+/// one set stays unreadable for [`LONG_TIMEOUT`].
 pub(crate) async fn read_all(worker: &mut Worker) {
     let mut endpoints = worker.run.client_endpoints().cycle();
     worker.pinned = endpoints.next();

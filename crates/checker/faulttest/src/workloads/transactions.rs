@@ -1,4 +1,5 @@
-//! The workload `transactions`, which is Jepsen's `wr`: one request reads and overwrites several keys, in any order and without a condition.
+//! The workload `transactions`, which is Jepsen's `wr`: one request reads and overwrites several keys, in any
+//! order and without a condition.
 
 use api::etcdserverpb::RangeRequest;
 use api::etcdserverpb::ResponseOp;

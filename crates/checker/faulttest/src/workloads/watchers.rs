@@ -1,4 +1,5 @@
-//! The watching clients of the workloads `watches` and `kubernetes`, whose writers are in the module `keys`. Each watch has a stream of its own, and is recorded as one operation.
+//! The watching clients of the workloads `watches` and `kubernetes`, whose writers are in the module `keys`.
+//! Each watch has a stream of its own, and is recorded as one operation.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::worker::{Worker, done};
 
 /// The interval of progress requests.
 const POLL: Duration = Duration::from_millis(100);
-/// The number of extra watches with which a slow client fills the buffers of its unread stream. They are not recorded.
+/// The number of extra watches with which a slow client fills the buffers of its unread stream. They are not
+/// recorded.
 const FILLER_WATCHES: usize = 40;
 /// How long a slow client leaves its stream unread.
 const STALL: Duration = Duration::from_millis(1_500);
@@ -53,7 +55,8 @@ struct Plan<'a> {
     is_over: &'a dyn Fn() -> bool,
 }
 
-/// Lists the keys, and then resumes each watch where the previous one closed, on a random member. Lists again after a compaction, and sometimes at random.
+/// Lists the keys, and then resumes each watch where the previous one closed, on a random member. Lists again
+/// after a compaction, and sometimes at random.
 pub(super) async fn resume(mut worker: Worker, workload: Workload) {
     let mut last = None;
     while !worker.run.is_stopped() {
@@ -86,17 +89,20 @@ pub(super) async fn watch_near_boundaries(mut worker: Worker) {
             (1, (newest, Style::Slow)),
             (1, (newest, Style::SlowFromStart)),
         ]);
-        // The start is at most 2,000 revisions back, because an older one makes the server read much history of unrelated keys.
+        // The start is at most 2,000 revisions back, because an older one makes the server read much history
+        // of unrelated keys.
         let after = start.max(newest - 2_000).max(1) - 1;
         let length = worker.between(200, 700);
         watch(&mut worker, Plan { round: &round, after, style, length, is_over: &|| false }).await;
     }
 }
 
-/// Keeps a watch open from before a fault until the cluster has recovered, from the current or a distant future revision.
+/// Keeps a watch open from before a fault until the cluster has recovered, from the current or a distant
+/// future revision.
 pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
     let run = Rc::clone(&worker.run);
-    // With at most five members, each has its own client of this role. Pinning then gives every member both a current and a future watch at all times.
+    // With at most five members, each has its own client of this role. Pinning then gives every member both a
+    // current and a future watch at all times.
     worker.pinned = (run.client_endpoints().len() <= 5).then(|| worker.endpoint());
     while !run.is_stopped() {
         let round = current(&run, Workload::Kubernetes);
@@ -112,7 +118,8 @@ pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
     }
 }
 
-/// Runs and records one watch. Returns the revision up to which it has received all events, or `None` if a compaction canceled it.
+/// Runs and records one watch. Returns the revision up to which it has received all events, or `None` if a
+/// compaction canceled it.
 async fn watch(worker: &mut Worker, plan: Plan<'_>) -> Option<i64> {
     let run = Rc::clone(&worker.run);
     let mut received = Received { items: Vec::new(), position: Some(plan.after), last_event: 0 };
@@ -177,7 +184,8 @@ async fn follow(
         }
         let Ok(next) = timeout(POLL, responses.message()).await else { continue };
         let Ok(Some(response)) = next else { break };
-        // Watches are created in the order of their requests, so the first confirmations belong to the filler watches, which are now canceled.
+        // Watches are created in the order of their requests, so the first confirmations belong to the filler
+        // watches, which are now canceled.
         if response.created && fillers > 0 {
             fillers -= 1;
             send(CancelRequest(WatchCancelRequest { watch_id: response.watch_id }));

@@ -1,4 +1,5 @@
-//! Finds short proofs for the usual reasons why no linearizable order exists. Each proof names a few operations that contradict each other, whatever the other operations did.
+//! Finds short proofs for the usual reasons why no linearizable order exists. Each proof names a few
+//! operations that contradict each other, whatever the other operations did.
 
 use super::{Call, NIL, Step, TOKEN, VALUE, number};
 use crate::Witness;
@@ -7,7 +8,8 @@ use crate::history::Operation;
 /// The rule, the reason and the witnesses.
 type Proof = (&'static str, String, Vec<Witness>);
 
-/// Proves that `read` returned a register's value that was never written, or that had been replaced before the read began.
+/// Proves that `read` returned a register's value that was never written, or that had been replaced before
+/// the read began.
 pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     let (_, found) = read.observed().next()?;
     let read = read.operation;
@@ -59,14 +61,16 @@ pub(super) fn two_values(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     Some(("not-linearizable", format!("Version {version} has two values."), witnesses))
 }
 
-/// Formats a number from the model's state as `operation` spells it in the history. Strings and keywords are only hashes in the state.
+/// Formats a number from the model's state as `operation` spells it in the history. Strings and keywords are
+/// only hashes in the state.
 fn spelling(value: i64, operation: &Operation<'_>) -> String {
     let Some((input, output, _)) = operation.split_version() else { return value.to_string() };
     let mut all = [input, output].into_iter().chain(input.list().unwrap_or_default());
     all.find(|operation| number(operation) == Some(value)).unwrap_or(output).to_string()
 }
 
-/// Proves that `write` succeeded with a fencing token that had been released or superseded before the write began.
+/// Proves that `write` succeeded with a fencing token that had been released or superseded before the write
+/// began.
 pub(super) fn stale_token(write: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
     let (_, token) = write.observed().find(|(slot, _)| *slot == TOKEN)?;
     calls.iter().filter(|call| call.operation.precedes(write.operation)).find_map(|call| {

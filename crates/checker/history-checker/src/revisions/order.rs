@@ -1,4 +1,5 @@
-//! Checks that the writes and the reads of the current revision are linearizable. They are translated for the `linearizability` crate, whose model of etcd's keys also covers comparisons and versions.
+//! Checks that the writes and the reads of the current revision are linearizable. They are translated for the
+//! `linearizability` crate, whose model of etcd's keys also covers comparisons and versions.
 
 use linearizability::{Body, Compare, History, KeyValue, Order, Request, Response, Target};
 
@@ -6,7 +7,8 @@ use super::{Access, Change, Sequence};
 use crate::findings::{Findings, MAX_STEPS};
 use crate::history::Outcome;
 
-/// Searches for a linearizable order of `accesses`. `sequence` supplies the revisions at which values were seen.
+/// Searches for a linearizable order of `accesses`. `sequence` supplies the revisions at which values were
+/// seen.
 pub(super) fn check(accesses: &[Access<'_>], sequence: &Sequence<'_>, findings: &mut Findings) {
     let mut history = History::default();
     let mut operations = Vec::new();

@@ -1,6 +1,9 @@
-//! Checks etcd's guarantees for watches: events arrive once, in order and without gaps. A watch may lag by any amount, so it is checked only up to the last revision that it received.
+//! Checks etcd's guarantees for watches: events arrive once, in order and without gaps. A watch may lag by
+//! any amount, so it is checked only up to the last revision that it received.
 //!
-//! The result of a watch is a list of changes. Each has the key's previous version as a sixth item, if the server sent it. The list can also have these notices: `[:progress revision]`, `[:compacted revision]`, and `[:split revision]` if the events of one revision were split over two responses.
+//! The result of a watch is a list of changes. Each has the key's previous version as a sixth item, if the
+//! server sent it. The list can also have these notices: `[:progress revision]`, `[:compacted revision]`, and
+//! `[:split revision]` if the events of one revision were split over two responses.
 
 use std::collections::HashSet;
 
@@ -56,7 +59,8 @@ impl<'a> Watch<'a> {
         let start = self.start;
         let mut violated_rules = HashSet::new();
         let mut seen = HashSet::new();
-        // `reached` is the highest revision of an event so far, and `promised` that of a progress notification.
+        // `reached` is the highest revision of an event so far, and `promised` that of a progress
+        // notification.
         let mut reached = start - 1;
         let mut promised = start - 1;
         // The known changes that the watch has not passed yet.

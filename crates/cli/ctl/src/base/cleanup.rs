@@ -1,6 +1,8 @@
 //! Removes unfinished files, which can hold decrypted data, also when a signal ends the command.
 //!
-//! A separate thread waits for the signal, since the command may be blocked. That thread holds the lock on the list of unfinished paths until the process exits. So the command can neither exit before the removal is complete, nor publish a half-removed directory.
+//! A separate thread waits for the signal, since the command may be blocked. That thread holds the lock on
+//! the list of unfinished paths until the process exits. So the command can neither exit before the removal
+//! is complete, nor publish a half-removed directory.
 
 use std::io::{self, Read as _};
 use std::os::unix::net::UnixStream;
@@ -20,7 +22,8 @@ fn list() -> MutexGuard<'static, List> {
     LIST.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A file or directory that is removed when this guard is dropped, or when a signal arrives after a call of [`on_signals`].
+/// A file or directory that is removed when this guard is dropped, or when a signal arrives after a call of
+/// [`on_signals`].
 pub struct Unfinished {
     path: PathBuf,
     is_removed_on_drop: bool,
@@ -33,7 +36,8 @@ impl Unfinished {
         Unfinished { path, is_removed_on_drop: true }
     }
 
-    /// Guards a directory that the caller removes itself, so dropping the guard removes nothing. A signal only calls `empty` on the directory, which stays and so records the interruption.
+    /// Guards a directory that the caller removes itself, so dropping the guard removes nothing. A signal
+    /// only calls `empty` on the directory, which stays and so records the interruption.
     pub fn contents(path: PathBuf, empty: fn(&Path) -> io::Result<()>) -> Unfinished {
         list().push((path.clone(), empty));
         Unfinished { path, is_removed_on_drop: false }
@@ -56,13 +60,15 @@ impl Drop for Unfinished {
     }
 }
 
-/// Runs `work` so that the cleanup after a signal cannot interrupt it: if the cleanup has begun, `work` never runs. `work` must not create or drop an [`Unfinished`], which would deadlock.
+/// Runs `work` so that the cleanup after a signal cannot interrupt it: if the cleanup has begun, `work` never
+/// runs. `work` must not create or drop an [`Unfinished`], which would deadlock.
 pub fn uninterrupted<T>(work: impl FnOnce() -> T) -> T {
     let _list = list();
     work()
 }
 
-/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove every [`Unfinished`] path and then terminate the process.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove every [`Unfinished`] path and then
+/// terminate the process.
 ///
 /// # Errors
 /// The process cannot get a thread or a file descriptor.
@@ -88,14 +94,16 @@ fn end(signal: i32) {
     for (path, clean) in list.iter().cycle().take(3 * list.len()) {
         let _ = clean(path);
     }
-    // The first process of a container cannot kill itself with a signal, so it exits with the shell's code for the signal.
+    // The first process of a container cannot kill itself with a signal, so it exits with the shell's code
+    // for the signal.
     if process::id() != 1 {
         let _ = low_level::emulate_default_handler(signal);
     }
     low_level::exit(128 + signal)
 }
 
-/// Whether the parent process, such as `nohup`, has set a signal to be ignored. Without /proc, only SIGHUP is assumed to be ignored.
+/// Whether the parent process, such as `nohup`, has set a signal to be ignored. Without /proc, only SIGHUP is
+/// assumed to be ignored.
 fn is_ignored(signal: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask =

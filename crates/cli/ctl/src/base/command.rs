@@ -1,4 +1,5 @@
-//! The nodes of the command trees of `cairn`, `etcdctl` and `etcdutl`, and the parsed command line that a command receives.
+//! The nodes of the command trees of `cairn`, `etcdctl` and `etcdutl`, and the parsed command line that a
+//! command receives.
 
 use std::pin::Pin;
 
@@ -17,11 +18,13 @@ type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 pub enum Run {
     /// The command connects to a cluster, and prints its results.
     Client(fn(Call) -> Task),
-    /// The command is an alias: one of etcdctl's commands in the tree of `cairn`. It keeps etcdctl's flags and results.
+    /// The command is an alias: one of etcdctl's commands in the tree of `cairn`. It keeps etcdctl's flags
+    /// and results.
     Etcdctl(fn(Call) -> Task),
     /// The command works on local files, and returns the text for standard output.
     Files(fn(&Call) -> Result<String, Failure>),
-    /// The command is a separate program, such as `cairn ctl`. It is in the tree only for the help; the caller of this crate runs it.
+    /// The command is a separate program, such as `cairn ctl`. It is in the tree only for the help; the
+    /// caller of this crate runs it.
     Program,
 }
 
@@ -55,7 +58,8 @@ pub struct Call {
     pub args: Vec<String>,
     /// The whole command line, without the program's name.
     pub(crate) line: Vec<String>,
-    /// The root of the tree that defines the command. For an alias in `cairn`, this is the root of etcdctl's tree.
+    /// The root of the tree that defines the command. For an alias in `cairn`, this is the root of etcdctl's
+    /// tree.
     pub(crate) root: &'static Command,
     /// The commands from the program's root down to the called command.
     pub(crate) path: Vec<&'static Command>,
@@ -96,7 +100,8 @@ pub(crate) fn is_client(command: &Command) -> bool {
     }
 }
 
-/// Whether a command is one of etcdctl's that runs under the name `cairn` ([`Run::Etcdctl`]), or a family of such commands.
+/// Whether a command is one of etcdctl's that runs under the name `cairn` ([`Run::Etcdctl`]), or a family of
+/// such commands.
 pub fn is_etcdctl_alias(command: &Command) -> bool {
     match command.run {
         Some(run) => matches!(run, Run::Etcdctl(_)),
@@ -104,7 +109,9 @@ pub fn is_etcdctl_alias(command: &Command) -> bool {
     }
 }
 
-/// Returns `path` with the shared flags that its last command inherits. A command that connects to a cluster inherits the connection flags, instead of the flags that the commands for files share. The few modified copies of commands are leaked, so they live as long as the process.
+/// Returns `path` with the shared flags that its last command inherits. A command that connects to a cluster
+/// inherits the connection flags, instead of the flags that the commands for files share. The few modified
+/// copies of commands are leaked, so they live as long as the process.
 pub fn inherited(path: &[&'static Command]) -> Vec<&'static Command> {
     let mut path = path.to_vec();
     if let Some(last) = path.last().filter(|last| is_client(last)) {

@@ -1,7 +1,8 @@
 //! Makes SIGINT and SIGTERM terminate the process while no code handles them.
 //!
-//! The kernel does that for most processes, with two exceptions. It drops such signals for the first process of a container.
-//! And tokio never removes its handler, so a signal is lost once the code that waited for it has finished.
+//! The kernel does that for most processes, with two exceptions. It drops such signals for the first process
+//! of a container. And tokio never removes its handler, so a signal is lost once the code that waited for it
+//! has finished.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Once};

@@ -11,11 +11,13 @@ pub(crate) const BAD_CONNECTION: u8 = 2;
 pub(crate) const INVALID_INPUT: u8 = 3;
 /// A flag has an unknown value, or conflicts with another one.
 pub(crate) const BAD_FEATURE: u8 = 4;
-/// A command that should run until it is stopped, such as `watch`, has ended early, or a long command was interrupted.
+/// A command that should run until it is stopped, such as `watch`, has ended early, or a long command was
+/// interrupted.
 pub(crate) const INTERRUPTED: u8 = 5;
 /// The arguments are invalid.
 pub(crate) const BAD_ARGS: u8 = 128;
-/// The reader of standard output has closed the pipe. Shells report this code for a program that SIGPIPE has killed.
+/// The reader of standard output has closed the pipe. Shells report this code for a program that SIGPIPE has
+/// killed.
 pub(crate) const NO_READER: u8 = 141;
 
 /// The error message and the exit code of a command.

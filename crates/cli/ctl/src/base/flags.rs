@@ -77,7 +77,8 @@ pub(crate) fn is_global(flag: &Flag) -> bool {
     GLOBAL.iter().any(|global| global.name == flag.name)
 }
 
-/// Whether a flag can be set by an environment variable. That holds for the global flags, and for etcdctl's switch `--cluster`.
+/// Whether a flag can be set by an environment variable. That holds for the global flags, and for etcdctl's
+/// switch `--cluster`.
 pub(crate) fn is_inherited(flag: &Flag) -> bool {
     is_global(flag) || flag.name == "cluster" && flag.is_switch()
 }
@@ -91,7 +92,8 @@ pub(crate) const AT: &str = "a revision, or a time such as 10m, 14:05 or \"2026-
 pub(crate) const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of YAML");
 pub(crate) const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kubernetes Secrets");
 
-/// Returns the seconds of `--ttl`, if the flag is given. An empty value is an error, so that it cannot make a key permanent by accident.
+/// Returns the seconds of `--ttl`, if the flag is given. An empty value is an error, so that it cannot make a
+/// key permanent by accident.
 pub(crate) fn ttl(flags: &Flags) -> Result<Option<i64>, Failure> {
     if !flags.is_given("ttl") {
         return Ok(None);

@@ -57,7 +57,8 @@ impl Output {
         Ok(Output { format, hex: flags.is_set("hex"), value_only: false })
     }
 
-    /// Whether `--write-out` selects JSON, for a `command` that supports only the formats `simple` and `json`. Fails for any other format.
+    /// Whether `--write-out` selects JSON, for a `command` that supports only the formats `simple` and
+    /// `json`. Fails for any other format.
     pub(crate) fn is_json(&self, command: &str) -> Result<bool, Failure> {
         match self.format {
             Format::Simple => Ok(false),
@@ -100,7 +101,8 @@ impl Output {
     }
 }
 
-/// Prints a response as an encoded protobuf message. For leases only the header is printed, as in etcdctl. Returns `None` if etcdctl does not support this format for the response.
+/// Prints a response as an encoded protobuf message. For leases only the header is printed, as in etcdctl.
+/// Returns `None` if etcdctl does not support this format for the response.
 fn protobuf(response: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Failure> {
     let header = |header: &Option<ResponseHeader>| header.unwrap_or_default().encode_to_vec();
     let mut in_pieces = |pieces: Pieces<'_>| {
@@ -159,7 +161,8 @@ fn protobuf(response: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, F
 /// Writes bytes to standard output, and flushes.
 ///
 /// # Errors
-/// Standard output is closed. If the reader has closed the pipe, as in `etcdctl get … | head`, the failure has no message.
+/// Standard output is closed. If the reader has closed the pipe, as in `etcdctl get … | head`, the failure
+/// has no message.
 pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = tty::stdout();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(write_failure)

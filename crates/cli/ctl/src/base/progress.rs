@@ -7,7 +7,8 @@ use api::human_size;
 /// How often the line is redrawn.
 const REDRAW: Duration = Duration::from_millis(100);
 
-/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value is dropped.
+/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value
+/// is dropped.
 pub struct Line {
     drawn: Option<Instant>,
     is_shown: bool,

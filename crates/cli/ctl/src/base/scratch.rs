@@ -9,12 +9,15 @@ use rustix::process::geteuid;
 
 use super::cleanup::{self, Unfinished};
 
-/// The prefix of all names that `tempfile` creates. A restore ignores entries with this prefix, which a killed command or a profiler can leave in a data directory.
+/// The prefix of all names that `tempfile` creates. A restore ignores entries with this prefix, which a
+/// killed command or a profiler can leave in a data directory.
 pub const PREFIX: &str = ".tmp";
 
-/// A private temporary directory. It is removed when dropped or on a signal. After a crash, it is removed when the next one is created in the same parent.
+/// A private temporary directory. It is removed when dropped or on a signal. After a crash, it is removed
+/// when the next one is created in the same parent.
 pub struct Scratch {
-    /// The lock that shows that the directory is in use. This field is dropped first, since NFS cannot remove a directory with an open file.
+    /// The lock that shows that the directory is in use. This field is dropped first, since NFS cannot remove
+    /// a directory with an open file.
     _lock: File,
     dir: Unfinished,
 }
@@ -37,7 +40,8 @@ impl Scratch {
         let private = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix(&prefix).permissions(private).tempdir_in(parent)?;
         let dir = Unfinished::new(dir.keep());
-        // The file is named `lock` only once it is locked. A directory without that name never counts as abandoned, so no other process removes it meanwhile.
+        // The file is named `lock` only once it is locked. A directory without that name never counts as
+        // abandoned, so no other process removes it meanwhile.
         let unlocked = dir.path().join("unlocked");
         let lock = File::create(&unlocked)?;
         if lock.try_lock().is_ok() {

@@ -1,6 +1,8 @@
 //! The flags that select the cluster, the state or the keys that one of Cairn's own commands works on.
 //!
-//! The flag parser treats an empty value like a flag that was left out, and keeps only the last value of a repeated flag. With a selecting flag, a command would then silently work on other keys than intended, so both cases are refused.
+//! The flag parser treats an empty value like a flag that was left out, and keeps only the last value of a
+//! repeated flag. With a selecting flag, a command would then silently work on other keys than intended, so
+//! both cases are refused.
 
 use go_compat::flags::Flags;
 
@@ -29,7 +31,8 @@ const NEVER_EMPTY: [&str; 19] = [
     "written",
 ];
 
-/// The flags that accept only one value, although a user may expect to repeat them like `--kind` and `--exclude`.
+/// The flags that accept only one value, although a user may expect to repeat them like `--kind` and
+/// `--exclude`.
 const SINGLE: [&str; 3] = ["crd", "namespace", "tenant"];
 
 /// Refuses a selecting flag that is empty, or that has several values although only one would count.

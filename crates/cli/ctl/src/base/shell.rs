@@ -3,7 +3,8 @@
 use go_compat::flags::Flags;
 pub(crate) use tty::shell::word;
 
-/// Returns the connection flags of a command line, each after a space, so that a printed command connects in the same way. Passwords and tokens are left out.
+/// Returns the connection flags of a command line, each after a space, so that a printed command connects in
+/// the same way. Passwords and tokens are left out.
 pub(crate) fn connection_flags(flags: &Flags) -> String {
     const NAMES: [&str; 15] = [
         "cacert",

@@ -13,7 +13,8 @@ const SHORTEST: usize = 24;
 
 /// A table of human-readable cells.
 pub(crate) struct Table {
-    /// The column headings. A heading that begins with a space marks a left-aligned column; all other columns are right-aligned.
+    /// The column headings. A heading that begins with a space marks a left-aligned column; all other columns
+    /// are right-aligned.
     pub(crate) heads: Vec<&'static str>,
     pub(crate) rows: Vec<Vec<String>>,
 }
@@ -23,7 +24,8 @@ impl Table {
         Table { heads: heads.to_vec(), rows: Vec::new() }
     }
 
-    /// Formats the table as aligned columns without borders. For a terminal, the columns are fitted to its width.
+    /// Formats the table as aligned columns without borders. For a terminal, the columns are fitted to its
+    /// width.
     pub(crate) fn plain(&self) -> String {
         terminal::width().map_or_else(
             || self.columns(&Vec::from_iter(0..self.heads.len()), usize::MAX),
@@ -31,7 +33,8 @@ impl Table {
         )
     }
 
-    /// Prints the text of [`Table::plain`]. For a pipe it is streamed line by line, so that it is never in memory as a whole.
+    /// Prints the text of [`Table::plain`]. For a pipe it is streamed line by line, so that it is never in
+    /// memory as a whole.
     pub(crate) fn print(&self) -> Result<(), Failure> {
         if let Some(width) = terminal::width() {
             return text(&self.fitted(width));
@@ -41,7 +44,8 @@ impl Table {
         out.flush()
     }
 
-    /// Formats the table for a terminal of `width` columns. Empty columns are left out. Columns that still do not fit continue in another table, which repeats the first column.
+    /// Formats the table for a terminal of `width` columns. Empty columns are left out. Columns that still do
+    /// not fit continue in another table, which repeats the first column.
     pub(crate) fn fitted(&self, width: usize) -> String {
         let is_used = |at: &usize| self.rows.is_empty() || self.rows.iter().any(|row| !row[*at].is_empty());
         let used: Vec<usize> = (0..self.heads.len()).filter(is_used).collect();
@@ -65,7 +69,8 @@ impl Table {
         cells.max().unwrap_or(0).max(self.heads[at].trim_start().len())
     }
 
-    /// Formats the columns with these indexes. If a line would be wider than `max_width`, the middle of its last cell is cut out.
+    /// Formats the columns with these indexes. If a line would be wider than `max_width`, the middle of its
+    /// last cell is cut out.
     fn columns(&self, columns: &[usize], max_width: usize) -> String {
         let mut text = String::new();
         self.lines(columns, max_width, |line| text.extend([line, "\n"]));
@@ -99,7 +104,8 @@ impl Table {
         }
     }
 
-    /// Prints the table in the format of `--write-out`. For the format `json`, it prints the result of `json` instead.
+    /// Prints the table in the format of `--write-out`. For the format `json`, it prints the result of `json`
+    /// instead.
     ///
     /// # Errors
     /// The format is not supported, or standard output is closed.

@@ -10,7 +10,8 @@ pub(crate) fn width() -> Option<usize> {
     tty::stdout().is_terminal().then_some(if columns == 0 { 80 } else { columns })
 }
 
-/// A guard that turns off modes of the terminal at standard input, such as echo, and restores them when it is dropped.
+/// A guard that turns off modes of the terminal at standard input, such as echo, and restores them when it is
+/// dropped.
 pub(crate) struct ModesOff(Option<Termios>);
 
 impl ModesOff {
@@ -34,7 +35,8 @@ impl Drop for ModesOff {
     }
 }
 
-/// The columns that a text occupies on a terminal: two for a Chinese character, and none for a combining accent.
+/// The columns that a text occupies on a terminal: two for a Chinese character, and none for a combining
+/// accent.
 pub(crate) fn columns(text: &str) -> usize {
     if text.is_ascii() {
         return text.len();

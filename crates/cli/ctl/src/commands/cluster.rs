@@ -1,4 +1,6 @@
-//! The commands that operate a cluster. Most have a module of their name. The module `usage` has `du` and `find`; `agreement`, `budget`, `problems`, `replicas` and `standbys` are parts of `status`, `top` and `check cluster`.
+//! The commands that operate a cluster. Most have a module of their name. The module `usage` has `du` and
+//! `find`; `agreement`, `budget`, `problems`, `replicas` and `standbys` are parts of `status`, `top` and
+//! `check cluster`.
 
 mod agreement;
 mod budget;

@@ -1,4 +1,5 @@
-//! The table of etcdctl's commands, with their flags and help. Each family, such as `kv` or `member`, has a file.
+//! The table of etcdctl's commands, with their flags and help. Each family, such as `kv` or `member`, has a
+//! file.
 
 mod auth;
 mod check;

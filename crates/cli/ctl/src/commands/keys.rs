@@ -1,6 +1,7 @@
 //! The everyday commands for keys. They need only etcd's API, and only the permissions for their keys.
 //!
-//! `put`, `del` and `watch` reuse etcdctl's commands, on a connection whose cluster ID is checked. The other commands have a module each.
+//! `put`, `del` and `watch` reuse etcdctl's commands, on a connection whose cluster ID is checked. The other
+//! commands have a module each.
 
 mod export;
 mod get;
@@ -144,7 +145,8 @@ async fn put(mut call: Call) -> Result<(), Failure> {
     let id = connected.send(LeaseGrantRequest { ttl, id: 0 }).await?.id;
     request.lease = id;
     let response = connected.send(request).await;
-    // The lease is revoked only after these definite refusals. After any other error the put may have happened, and the revocation would delete the key.
+    // The lease is revoked only after these definite refusals. After any other error the put may have
+    // happened, and the revocation would delete the key.
     let refusals = [api::Error::PermissionDenied, api::Error::KeyNotFound, api::Error::RequestTooLarge];
     if response.as_ref().is_err_and(|error| refusals.into_iter().any(|refusal| error.is(refusal))) {
         let _ = connected.send(LeaseRevokeRequest { id }).await;

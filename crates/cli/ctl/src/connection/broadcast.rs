@@ -13,12 +13,14 @@ pub(crate) struct Responses<R> {
     pub(crate) by_name: Vec<(String, R)>,
     /// The members and replicas that did not respond, each as `name: reason`.
     pub(crate) missing: Vec<String>,
-    /// Whether a member is among `missing`. A missing replica is no failure: it may have been removed on purpose, and is still listed for a day.
+    /// Whether a member is among `missing`. A missing replica is no failure: it may have been removed on
+    /// purpose, and is still listed for a day.
     pub(crate) lacks_member: bool,
 }
 
 impl<R> Responses<R> {
-    /// Sends the request to all connected `processes` concurrently. A process that fails loses its connection, so that it does not delay a later request.
+    /// Sends the request to all connected `processes` concurrently. A process that fails loses its
+    /// connection, so that it does not delay a later request.
     ///
     /// # Errors
     /// No process responds.
@@ -47,7 +49,8 @@ impl<R> Responses<R> {
     }
 }
 
-/// Returns the result of a command that has printed its output. It lists the `missing` processes on standard error, and fails if `lacks_member` is set.
+/// Returns the result of a command that has printed its output. It lists the `missing` processes on standard
+/// error, and fails if `lacks_member` is set.
 pub(crate) fn finish(missing: &[String], lacks_member: bool) -> Result<(), Failure> {
     for process in missing {
         eprintln!("Not included: {process}");

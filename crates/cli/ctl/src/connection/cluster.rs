@@ -2,13 +2,16 @@
 //!
 //! Three rules are enforced here, for all commands:
 //!
-//! - *One cluster.* A connection is used only after the member behind it has reported the right cluster ID. A broken connection is
-//!   not reopened silently: its replacement is checked too, and must match the command's [`Fingerprint`]s of the history.
-//! - *Current data.* The member confirms with a quorum that it is up to date, and its data is not known to be damaged. Otherwise
-//!   [`Cluster::finish`] fails.
-//! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that responds.
+//! - *One cluster.* A connection is used only after the member behind it has reported the right cluster ID. A
+//!   broken connection is not reopened silently: its replacement is checked too, and must match the command's
+//!   [`Fingerprint`]s of the history.
+//! - *Current data.* The member confirms with a quorum that it is up to date, and its data is not known to be
+//!   damaged. Otherwise [`Cluster::finish`] fails.
+//! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that
+//!   responds.
 //!
-//! The commands for keys, such as `get` and `put`, check a healthy member with one request (see [`api::confirmation`]). Any other endpoint needs several requests.
+//! The commands for keys, such as `get` and `put`, check a healthy member with one request (see
+//! [`api::confirmation`]). Any other endpoint needs several requests.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -31,7 +34,8 @@ use crate::base::failure::{ERROR, Failure};
 use crate::base::output::Output;
 use crate::base::{human, shell};
 
-/// How long the other endpoints may take to report their cluster ID, once one endpoint is usable. The time that the usable endpoint needed is added to this.
+/// How long the other endpoints may take to report their cluster ID, once one endpoint is usable. The time
+/// that the usable endpoint needed is added to this.
 const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 
 /// What a command needs from the member that it uses.
@@ -99,7 +103,8 @@ impl Cluster {
         Ok(Cluster::connect_by(call, needs, find).await?.0)
     }
 
-    /// Scans the cluster, and uses the connection to the scan's anchor. The caller must check whether some endpoints belong to a second cluster.
+    /// Scans the cluster, and uses the connection to the scan's anchor. The caller must check whether some
+    /// endpoints belong to a second cluster.
     pub(crate) async fn scan(call: &mut Call) -> Result<(Cluster, Scan), Failure> {
         let find = async |scanner: &ClusterScanner, wanted| {
             let scan =
@@ -116,14 +121,16 @@ impl Cluster {
         find: impl AsyncFnOnce(&ClusterScanner, Option<u64>) -> Result<(Link, T), Failure>,
     ) -> Result<(Cluster, T), Failure> {
         let wanted = wanted_cluster(call)?;
-        // The flags are read before the environment is merged into them, so that printed commands repeat only what was typed.
+        // The flags are read before the environment is merged into them, so that printed commands repeat only
+        // what was typed.
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
         let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
         let confirms_status = call.is_for_keys() && needs != Needs::Response;
         let mut settings = Settings { user_agent, reads_kept_history, confirms_status, ..settings };
-        // Without `--max-request-bytes`, the client sets no limit, and the members decide how large a value can be.
+        // Without `--max-request-bytes`, the client sets no limit, and the members decide how large a value
+        // can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;
         }
@@ -156,12 +163,14 @@ impl Cluster {
         self.link.borrow().clone()
     }
 
-    /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
+    /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new
+    /// connection.
     pub(crate) async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         self.send_encoded(1, Q::METHOD, request.encode_to_vec().into()).await
     }
 
-    /// As [`Cluster::send`], for an encoded request that is one of `count` concurrent requests. They share the connection, so each gets `count` times the timeout.
+    /// As [`Cluster::send`], for an encoded request that is one of `count` concurrent requests. They share
+    /// the connection, so each gets `count` times the timeout.
     pub(crate) async fn send_encoded<A: prost::Message + Default>(
         &self,
         count: usize,
@@ -186,7 +195,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces the connection by one to a member with current data and the same history. Returns false if no member has current data.
+    /// Replaces the connection by one to a member with current data and the same history. Returns false if no
+    /// member has current data.
     async fn reconnect(&self) -> Result<bool, Failure> {
         let link = choose(&self.scanner, Some(self.id), self.needs).await?;
         if link.data_problem().is_some() {
@@ -197,7 +207,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Requires every new connection to match this fingerprint. It replaces an earlier fingerprint of the same kind.
+    /// Requires every new connection to match this fingerprint. It replaces an earlier fingerprint of the
+    /// same kind.
     pub(crate) fn remember(&self, fingerprint: Fingerprint) {
         let mut fingerprints = self.fingerprints.borrow_mut();
         fingerprints.retain(|other| std::mem::discriminant(other) != std::mem::discriminant(&fingerprint));
@@ -211,7 +222,8 @@ impl Cluster {
         }
     }
 
-    /// Fails unless the member matches all fingerprints. If their revisions are compacted, only a connection that `is_new` is refused.
+    /// Fails unless the member matches all fingerprints. If their revisions are compacted, only a connection
+    /// that `is_new` is refused.
     async fn check_history(&self, link: &Link, is_new: bool) -> Result<(), Failure> {
         let refusal = |why: &str| Err(Failure::new(ERROR, format!("{} {why}", link.endpoint)));
         let other = "now serves a cluster with the same ID but another history, such as a restored copy; \
@@ -238,7 +250,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks again that the member belongs to this cluster and is not damaged. If it is damaged, switches to another member.
+    /// Checks again that the member belongs to this cluster and is not damaged. If it is damaged, switches to
+    /// another member.
     pub(crate) async fn refresh(&self) -> Result<(), Failure> {
         let response = self.send(StatusRequest {}).await;
         let status = self.link().or_last_status(response).map_err(failure)?;
@@ -250,7 +263,8 @@ impl Cluster {
         self.unless_current("the command has stopped")
     }
 
-    /// As [`Cluster::refresh`], and also checks the fingerprints, because behind a proxy an open connection can lead to another cluster.
+    /// As [`Cluster::refresh`], and also checks the fingerprints, because behind a proxy an open connection
+    /// can lead to another cluster.
     pub(crate) async fn verify(&self) -> Result<(), Failure> {
         self.refresh().await?;
         self.check_history(&self.link(), false).await
@@ -266,12 +280,14 @@ impl Cluster {
         if self.has_quorum() { Ok(()) } else { self.require_current() }
     }
 
-    /// Fails unless the data of the member in use is current. For commands that are useless or harmful with other data.
+    /// Fails unless the data of the member in use is current. For commands that are useless or harmful with
+    /// other data.
     pub(crate) fn require_current(&self) -> Result<(), Failure> {
         self.unless_current("nothing was done")
     }
 
-    /// Returns the result of a command that has printed its output: a failure if the member's data may be stale or corrupt.
+    /// Returns the result of a command that has printed its output: a failure if the member's data may be
+    /// stale or corrupt.
     pub(crate) fn finish(&self) -> Result<(), Failure> {
         let is_old = self.link().data_problem() == Some(DataProblem::NoQuorum);
         self.unless_current(if is_old {
@@ -296,7 +312,9 @@ impl Cluster {
         Err(Failure::new(ERROR, format!("{consequence}: {} {why}", link.endpoint)))
     }
 
-    /// Scans the cluster from the connection in use, and returns a row for each member. If the connection leads to a replica, the only row is that replica's, because a command that was pointed at a replica stays with it.
+    /// Scans the cluster from the connection in use, and returns a row for each member. If the connection
+    /// leads to a replica, the only row is that replica's, because a command that was pointed at a replica
+    /// stays with it.
     pub(crate) async fn rows(&self) -> Result<(Vec<ServerRow>, Scan), Failure> {
         // This request replaces the connection if it is broken.
         self.send(StatusRequest {}).await.map_err(failure)?;
@@ -311,7 +329,8 @@ impl Cluster {
         Ok(rows.iter().map(|row| ServerLink::of(row, &scan)).collect())
     }
 
-    /// Connects to all members, and then to all replicas that they know, each group by name. The endpoint in use can be a replica.
+    /// Connects to all members, and then to all replicas that they know, each group by name. The endpoint in
+    /// use can be a replica.
     pub(crate) async fn reach_members_and_replicas(&self) -> Result<Vec<ServerLink>, Failure> {
         // This request replaces the connection if it is broken.
         self.send(StatusRequest {}).await.map_err(failure)?;
@@ -327,10 +346,12 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Connects to a replica at one of its client URLs. A URL such as `localhost` can lead to any process, so the cluster ID and the replica's ID are checked.
+    /// Connects to a replica at one of its client URLs. A URL such as `localhost` can lead to any process, so
+    /// the cluster ID and the replica's ID are checked.
     pub(crate) async fn reach_replica(&self, replica: &Replica) -> ServerLink {
         let took = self.link().took;
-        // A replica that reports to its source is not frozen, but it can be far away, so it gets twice the grace period.
+        // A replica that reports to its source is not frozen, but it can be far away, so it gets twice the
+        // grace period.
         let limit = took + self.scanner.grace(took) * if replica.is_current { 2 } else { 1 };
         let settings = &self.scanner.settings;
         let has_secret = !settings.password.is_empty() || !settings.token.is_empty();
@@ -357,7 +378,8 @@ impl Cluster {
         ServerLink { name: human::one_line(&replica.name), is_replica: true, link }
     }
 
-    /// Runs a request for each member at once. The result is none for a member that is much slower than the fastest.
+    /// Runs a request for each member at once. The result is none for a member that is much slower than the
+    /// fastest.
     pub(crate) async fn gather<T, E>(
         &self,
         requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
@@ -378,12 +400,14 @@ pub(crate) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     })
 }
 
-/// Refuses a response from another cluster than the one that `--cluster` names. For commands that have no [`Cluster`].
+/// Refuses a response from another cluster than the one that `--cluster` names. For commands that have no
+/// [`Cluster`].
 pub(crate) fn require_named(call: &Call, endpoint: &str, header: ResponseHeader) -> Result<(), Failure> {
     check_identities(&[(endpoint.to_owned(), header)], wanted_cluster(call)?)
 }
 
-/// Tries all endpoints. Of those that are up to date and undamaged, returns the one that supports most of Cairn's RPCs. If there is none, returns the one with the newest data.
+/// Tries all endpoints. Of those that are up to date and undamaged, returns the one that supports most of
+/// Cairn's RPCs. If there is none, returns the one with the newest data.
 async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
     let settings = &scanner.settings;
     let needs_quorum = needs != Needs::Response;
@@ -414,10 +438,12 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
     let results = gather(attempts, is_good, |took| IDENTITY_GRACE + took).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
-    // `max_by_key` returns the last of equal elements, so the reversed order prefers the endpoint that was named first.
+    // `max_by_key` returns the last of equal elements, so the reversed order prefers the endpoint that was
+    // named first.
     let best = results.iter().flatten().flatten().rev().max_by_key(|(link, rpc_support)| {
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
-        // A serializable read confirms no quorum. A member without a leader may have been cut off for long, so it comes last.
+        // A serializable read confirms no quorum. A member without a leader may have been cut off for long,
+        // so it comes last.
         let may_be_current = needs_quorum || link.status.leader != 0;
         (
             link.has_quorum,

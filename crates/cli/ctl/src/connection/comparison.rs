@@ -1,6 +1,9 @@
 //! Compares the state of members, such as their member lists, leases and roles, while writes continue.
 //!
-//! Members cannot be read at the same Raft index. So each member is read in three rounds, and between two rounds all members apply what any of them had committed. A member that has a fact in all three rounds has it throughout, and so also at the index at which another member lacks it in the second round. Only such a fact counts as a difference. If the first round shows no difference, the other rounds are skipped.
+//! Members cannot be read at the same Raft index. So each member is read in three rounds, and between two
+//! rounds all members apply what any of them had committed. A member that has a fact in all three rounds has
+//! it throughout, and so also at the index at which another member lacks it in the second round. Only such a
+//! fact counts as a difference. If the first round shows no difference, the other rounds are skipped.
 //!
 //! Keys can be read at one revision, so [`keys`] needs no rounds.
 
@@ -34,7 +37,8 @@ const NAMED: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Members,
-    /// etcd serves this subject through the Raft log, as it does alarms and roles. etcd 3.4 panics at the entry that reads the auth revision.
+    /// etcd serves this subject through the Raft log, as it does alarms and roles. etcd 3.4 panics at the
+    /// entry that reads the auth revision.
     AuthRevision,
     Revision,
     Leases,
@@ -105,7 +109,8 @@ pub(crate) struct Comparison {
     pub(crate) gaps: BTreeMap<Subject, String>,
 }
 
-/// Compares voters, given with their names. A member is left out if it needs more than `max_wait` to respond or to catch up.
+/// Compares voters, given with their names. A member is left out if it needs more than `max_wait` to respond
+/// or to catch up.
 pub(crate) async fn compare(
     members: &[(String, Link)],
     subjects: &[Subject],
@@ -152,7 +157,8 @@ async fn compare_one(
             return ((!only.is_empty()).then_some(Difference { subject, only }), gap);
         }
         let statuses = join_all(members.iter().map(|(_, link)| link.send(StatusRequest {}))).await;
-        // A member that returns no status is left out of later rounds, because it may have been ahead of all others.
+        // A member that returns no status is left out of later rounds, because it may have been ahead of all
+        // others.
         let mut has_status = statuses.iter().map(Result::is_ok);
         members.retain(|_| has_status.next() == Some(true));
         goal = statuses.iter().flatten().map(|status| status.raft_index).max().unwrap_or(0);
@@ -171,7 +177,8 @@ async fn catch_up(link: &Link, goal: u64, max_wait: Duration) -> Result<(), Stri
     Ok(())
 }
 
-/// Returns the facts that some members have in every round and another member has in no round, grouped by the members that have them.
+/// Returns the facts that some members have in every round and another member has in no round, grouped by the
+/// members that have them.
 fn lasting_differences(rounds: &[Round<'_>]) -> BTreeMap<Vec<String>, Vec<String>> {
     let mut only: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
     // The last round has only members that all earlier rounds have too.
@@ -226,7 +233,8 @@ async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
 async fn read_role(link: &Link, role: String) -> Result<Vec<String>, Error> {
     let permissions = match link.send(AuthRoleGetRequest { role: role.clone() }).await {
         Err(error) if error.is(api::Error::RoleNotFound) => return Ok(Vec::new()),
-        // For the role root, some releases return a permission for all keys instead of the stored permissions.
+        // For the role root, some releases return a permission for all keys instead of the stored
+        // permissions.
         Ok(_) if role == "root" => Vec::new(),
         response => response?.perm,
     };
@@ -246,7 +254,8 @@ mod tests {
 
     use super::*;
 
-    /// Three members apply one log of grants and revocations, each at its own pace. `skipped` is a grant that the first one lacks.
+    /// Three members apply one log of grants and revocations, each at its own pace. `skipped` is a grant that
+    /// the first one lacks.
     fn compare_during_writes(
         random: &mut Random,
         skipped: Option<usize>,

@@ -20,7 +20,8 @@ pub(crate) struct Connected {
     pub(crate) settings: Settings,
     /// The deadline from `--command-timeout`.
     pub(crate) until: Option<Instant>,
-    /// How long a long-running command, such as `lock`, waits for a member during its last requests. `etcdctl` has no limit.
+    /// How long a long-running command, such as `lock`, waits for a member during its last requests.
+    /// `etcdctl` has no limit.
     pub(crate) max_wait: Option<Duration>,
 }
 
@@ -53,7 +54,8 @@ impl Call {
         Ok(Connected { client, output, settings, until, max_wait: None })
     }
 
-    /// As [`Call::connect`], for a command that has no timeout in etcdctl. It waits until a member responds. Only under the name `cairn` is that wait limited.
+    /// As [`Call::connect`], for a command that has no timeout in etcdctl. It waits until a member responds.
+    /// Only under the name `cairn` is that wait limited.
     pub(crate) async fn connect_waiting(&mut self) -> Result<Connected, Failure> {
         let (settings, output) = self.settings().await?;
         waiting::for_member(self, &settings).await?;
@@ -63,7 +65,8 @@ impl Call {
         Ok(Connected { client, output, settings, until, max_wait })
     }
 
-    /// As [`connect`]. Under the name `cairn`, a login that gets no response fails with a diagnosis of the cause.
+    /// As [`connect`]. Under the name `cairn`, a login that gets no response fails with a diagnosis of the
+    /// cause.
     pub(crate) async fn client(&self, settings: &Settings) -> Result<Client, Failure> {
         match Client::connect(settings).await {
             Err(error) if error.is_unavailable() && is_etcdctl_alias(self.command()) => {
@@ -101,7 +104,8 @@ impl Connected {
     }
 }
 
-/// Implements [`Call::connect`] for the commands in the group for keys, which check the cluster's ID and that the member's data is current.
+/// Implements [`Call::connect`] for the commands in the group for keys, which check the cluster's ID and that
+/// the member's data is current.
 async fn connect_checked(call: &mut Call) -> Result<Connected, Failure> {
     let cluster = Cluster::connect_to_voter(call).await?;
     cluster.require_current()?;

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 use super::link::Link;
 use crate::base::client::Error;
 
-/// Returns the key and the range end for all keys with a prefix. With `is_exact`, the range has only the key `prefix` itself.
+/// Returns the key and the range end for all keys with a prefix. With `is_exact`, the range has only the key
+/// `prefix` itself.
 pub(crate) fn range(prefix: &Bytes, is_exact: bool) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(b"\0");
     match (is_exact, prefix.is_empty()) {
@@ -21,8 +22,8 @@ pub(crate) fn range(prefix: &Bytes, is_exact: bool) -> (Bytes, Bytes) {
     }
 }
 
-/// Passes each part of the response to `visit`, in the order of keys. The inner result is that of `visit`, whose first error stops
-/// the reading.
+/// Passes each part of the response to `visit`, in the order of keys. The inner result is that of `visit`,
+/// whose first error stops the reading.
 pub(crate) async fn read<E>(
     link: &Link,
     request: DiffRequest,

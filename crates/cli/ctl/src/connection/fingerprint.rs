@@ -1,6 +1,8 @@
-//! Fingerprints: checksums of parts of a cluster's history, by which a command recognizes the same cluster on another connection.
+//! Fingerprints: checksums of parts of a cluster's history, by which a command recognizes the same cluster on
+//! another connection.
 //!
-//! The cluster ID is not enough: clusters with default settings and restored copies share it. The state at a past revision never changes, so a member that reports a different state has a different history.
+//! The cluster ID is not enough: clusters with default settings and restored copies share it. The state at a
+//! past revision never changes, so a member that reports a different state has a different history.
 
 use api::cairnpb::{DiffRequest, Difference};
 use api::etcdserverpb::RangeRequest;
@@ -36,7 +38,8 @@ impl Fingerprint {
         first_change(link, revision).await.ok().map(|sum| Fingerprint::Change(revision, sum))
     }
 
-    /// Whether a write depends on this fingerprint, so that a new connection must be refused if it cannot be checked. Other fingerprints are skipped once they are compacted.
+    /// Whether a write depends on this fingerprint, so that a new connection must be refused if it cannot be
+    /// checked. Other fingerprints are skipped once they are compacted.
     pub(crate) fn is_required(&self) -> bool {
         !matches!(self, Fingerprint::Change(..))
     }
@@ -66,7 +69,8 @@ impl Fingerprint {
     }
 }
 
-/// Adds a difference to the checksum of a plan. `before` is the version at revision `seen`, and `after` is the wanted version.
+/// Adds a difference to the checksum of a plan. `before` is the version at revision `seen`, and `after` is
+/// the wanted version.
 pub(crate) fn add_difference(sum: &mut PlanSum, difference: &Difference) {
     let [seen, wanted] = [&difference.before, &difference.after]
         .map(|pair| pair.as_ref().map(|pair| (&pair.value[..], pair.mod_revision)));

@@ -39,12 +39,15 @@ pub(crate) struct Link {
     pub(crate) has_quorum: bool,
     /// Whether the member has found damage in its data, with or without an alarm.
     is_damaged: bool,
-    /// Set if the response to the first status request has confirmed that the member is up to date and has found no damage.
+    /// Set if the response to the first status request has confirmed that the member is up to date and has
+    /// found no damage.
     pub(crate) confirmation: Option<Confirmation>,
 }
 
 impl Link {
-    /// Connects to an endpoint, logs in and reads the status. A learner refuses logins, so it is sent `token` instead, if a voting member has issued one. Unless `needs_status` is set, a user who may not read the status gets only the member's identity.
+    /// Connects to an endpoint, logs in and reads the status. A learner refuses logins, so it is sent `token`
+    /// instead, if a voting member has issued one. Unless `needs_status` is set, a user who may not read the
+    /// status gets only the member's identity.
     pub(crate) async fn open(
         settings: &Settings,
         http: &tls::Client,
@@ -97,7 +100,8 @@ impl Link {
                 Err(error) => Err(failure(error)),
             }
         };
-        // The client retries until its deadline. This concurrent probe detects a closed or wrong port at once.
+        // The client retries until its deadline. This concurrent probe detects a closed or wrong port at
+        // once.
         let cause = client::explain(&settings, endpoint).shared();
         let unreachable = |cause| Failure::new(BAD_CONNECTION, cause);
         tokio::select! {
@@ -140,7 +144,8 @@ impl Link {
         self.client.call(request, Some(Instant::now() + self.timeout)).await
     }
 
-    /// As [`Link::send`], with extra time for a request that makes the member read its whole database while it serves clients.
+    /// As [`Link::send`], with extra time for a request that makes the member read its whole database while
+    /// it serves clients.
     pub(crate) async fn send_with_time_to_read<Q: UnaryRequest>(
         &self,
         request: Q,
@@ -150,7 +155,8 @@ impl Link {
         self.client.call(request, Some(Instant::now() + self.timeout + reading)).await
     }
 
-    /// Waits until the member has applied everything that was committed before this call, and refreshes the state that [`Link::data_problem`] checks.
+    /// Waits until the member has applied everything that was committed before this call, and refreshes the
+    /// state that [`Link::data_problem`] checks.
     pub(crate) async fn catch_up(&mut self) -> Result<(), Failure> {
         let confirming = async {
             match self.is_learner() {
@@ -182,7 +188,8 @@ impl Link {
         }
     }
 
-    /// Ranks the member by how many of Cairn's own RPCs it supports: 0 for etcd, 1 for a release without `Log`, and 2 for all.
+    /// Ranks the member by how many of Cairn's own RPCs it supports: 0 for etcd, 1 for a release without
+    /// `Log`, and 2 for all.
     pub(super) async fn rpc_support(&self) -> u8 {
         if self.confirmation.is_some() {
             return 2;
@@ -210,7 +217,8 @@ impl Link {
         Ok(self.send(MembersRequest {}).await?.members.into_iter().map(member).collect())
     }
 
-    /// Returns the member's overview. etcd lacks that RPC, so its overview is built from its status, and has no `cairn_version`.
+    /// Returns the member's overview. etcd lacks that RPC, so its overview is built from its status, and has
+    /// no `cairn_version`.
     pub(crate) async fn overview(&self) -> Result<OverviewResponse, Error> {
         match self.send(OverviewRequest {}).await {
             Err(error) if is_unknown_rpc(&error) => Ok(OverviewResponse {
@@ -250,7 +258,8 @@ pub(crate) fn learner_refusal(endpoint: &str, task: &str) -> String {
     format!("{endpoint} is a learner, which cannot {task}: add a voting member to --endpoints")
 }
 
-/// A Log request that matches no revision. It probes for the RPC, and serves as a linearizable read on a learner.
+/// A Log request that matches no revision. It probes for the RPC, and serves as a linearizable read on a
+/// learner.
 fn empty_log() -> LogRequest {
     LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
 }
@@ -270,7 +279,8 @@ pub(crate) fn no_response(failures: Vec<Failure>) -> Failure {
     )
 }
 
-/// Runs all futures concurrently. After the first good result, the others get `grace(elapsed)` more time. A future that is still pending then yields `None`.
+/// Runs all futures concurrently. After the first good result, the others get `grace(elapsed)` more time. A
+/// future that is still pending then yields `None`.
 pub(crate) async fn gather<T>(
     futures: impl Iterator<Item = impl Future<Output = T>>,
     is_good: impl Fn(&T) -> bool,

@@ -1,8 +1,10 @@
-//! Reports a lost quorum without logging in, because a login needs a quorum. The facts come from `/metrics`, which every client may read.
+//! Reports a lost quorum without logging in, because a login needs a quorum. The facts come from `/metrics`,
+//! which every client may read.
 
 use crate::base::client::{Settings, web};
 
-/// Describes the lost quorum at an endpoint, with the members that it cannot reach. Returns `None` if the member has a leader, or serves no metrics there. `http` must offer only HTTP/1.
+/// Describes the lost quorum at an endpoint, with the members that it cannot reach. Returns `None` if the
+/// member has a leader, or serves no metrics there. `http` must offer only HTTP/1.
 pub(super) async fn report(settings: &Settings, http: &tls::Client, endpoint: &str) -> Option<String> {
     let metrics = web::get(settings, http, endpoint, "/metrics", settings.dial_timeout).await.ok()?;
     Some(format!("the quorum is lost at {endpoint}: {}", describe(&metrics)?))

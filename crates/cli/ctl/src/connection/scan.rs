@@ -1,6 +1,9 @@
 //! Scans a cluster: contacts all of its members, for the commands that need every one.
 //!
-//! A scan visits the named endpoints, and reads the member list from the best-informed process among them, the *anchor*. It then visits all advertised addresses of the members that are still missing. This file only collects the responses. [`topology`] draws the conclusions, from IDs and not from addresses, because `localhost` or a load balancer can lead to any process.
+//! A scan visits the named endpoints, and reads the member list from the best-informed process among them,
+//! the *anchor*. It then visits all advertised addresses of the members that are still missing. This file
+//! only collects the responses. [`topology`] draws the conclusions, from IDs and not from addresses, because
+//! `localhost` or a load balancer can lead to any process.
 
 pub(crate) mod topology;
 
@@ -55,7 +58,8 @@ pub(crate) struct ClusterScanner {
     pub(crate) timeout: Duration,
     /// Whether slow processes get the whole timeout.
     pub(crate) waits_full_timeout: bool,
-    /// False if the identity of a member is enough, and its status is not needed. etcd 3.6.4 returns its status only to root.
+    /// False if the identity of a member is enough, and its status is not needed. etcd 3.6.4 returns its
+    /// status only to root.
     pub(crate) needs_status: bool,
     /// The TLS client for [`ClusterScanner::why_not_serving`].
     inquiry: tls::Client,
@@ -89,13 +93,15 @@ impl ClusterScanner {
             link.has_quorum = false;
             link.catch_up().await.map(|()| link.has_quorum)
         });
-        // Once one endpoint has confirmed a quorum, the others get only a short grace period, even with `waits_full_timeout`.
+        // Once one endpoint has confirmed a quorum, the others get only a short grace period, even with
+        // `waits_full_timeout`.
         let confirmed = gather(confirming, |result| *result == Ok(true), |took| GRACE + 3 * took).await;
         confirmed.into_iter().flatten().try_for_each(|result| result.map(drop))?;
         self.complete(opened, None, true).await
     }
 
-    /// Adds advice to the failure of a scan if nothing listens at the named endpoints. Usually a member reports the next step, but here none runs.
+    /// Adds advice to the failure of a scan if nothing listens at the named endpoints. Usually a member
+    /// reports the next step, but here none runs.
     pub(crate) async fn with_advice(&self, mut failure: Failure) -> Failure {
         let dials = self.settings.endpoints.iter().map(|address| client::is_listening(address, GRACE));
         if let Some(why) = &mut failure.message
@@ -106,7 +112,9 @@ impl ClusterScanner {
         failure
     }
 
-    /// Scans without any request that needs a quorum, from the given anchor if there is one. If the given anchor is a replica, the members are not visited, because a command that works on a replica does not need them.
+    /// Scans without any request that needs a quorum, from the given anchor if there is one. If the given
+    /// anchor is a replica, the members are not visited, because a command that works on a replica does not
+    /// need them.
     pub(crate) async fn scan_without_quorum(&self, anchor: Option<Link>) -> Result<Scan, Failure> {
         let visits_members = anchor.is_none();
         self.scan_from(anchor, visits_members).await
@@ -161,7 +169,8 @@ impl ClusterScanner {
             addresses.extend(listed.client_ur_ls);
         }
         addresses.retain(|address| match opened.get(address) {
-            // A named endpoint that has failed is tried again if it may be a learner that refused the login, or a distant member that was too slow.
+            // A named endpoint that has failed is tried again if it may be a learner that refused the login,
+            // or a distant member that was too slow.
             Some(Err(failure)) => {
                 token.is_some()
                     || distant.contains(address) && failure.message == Some(no_response_text(address))
@@ -210,7 +219,8 @@ impl ClusterScanner {
         .await
     }
 
-    /// Finds out what runs at an address. If that is neither a member nor a replica, `opened` is left with the reason.
+    /// Finds out what runs at an address. If that is neither a member nor a replica, `opened` is left with
+    /// the reason.
     async fn visit(&self, address: &str, opened: &mut Result<Link, Failure>) -> Found {
         let link = match opened {
             Ok(link) => link,
@@ -239,14 +249,16 @@ impl ClusterScanner {
         }))
     }
 
-    /// Queries why the process at an address does not serve clients yet. Only a Cairn server that is starting responds to this query.
+    /// Queries why the process at an address does not serve clients yet. Only a Cairn server that is starting
+    /// responds to this query.
     pub(crate) async fn why_not_serving(&self, address: &str) -> Option<String> {
         let page = web::get(&self.settings, &self.inquiry, address, tls::INQUIRY, GRACE).await.ok()?;
         let reason = page.strip_prefix(tls::INQUIRY)?.trim();
         Some(format!("{address} does not serve clients yet. It is {}", human::one_line(reason)))
     }
 
-    /// Gets a token for the user's password, which all members accept, including learners. The token is empty while authentication is off.
+    /// Gets a token for the user's password, which all members accept, including learners. The token is empty
+    /// while authentication is off.
     async fn token(&self, voter: &Link) -> Option<String> {
         let Settings { user, password, .. } = &self.settings;
         if user.is_empty() || password.is_empty() {

@@ -1,7 +1,8 @@
-//! Distinguishes the members of a cluster from those of a *twin*: another cluster with the same cluster ID and member IDs.
+//! Distinguishes the members of a cluster from those of a *twin*: another cluster with the same cluster ID
+//! and member IDs.
 //!
-//! IDs are derived from settings, so a restored copy or a test cluster can have them, too. Only evidence counts: a member that is slow,
-//! lacks an RPC or has compacted a revision is not called a twin.
+//! IDs are derived from settings, so a restored copy or a test cluster can have them, too. Only evidence
+//! counts: a member that is slow, lacks an RPC or has compacted a revision is not called a twin.
 
 use std::time::Duration;
 
@@ -12,18 +13,22 @@ use tokio::time::timeout;
 use super::fingerprint::Fingerprint;
 use super::link::{DataProblem, Link};
 
-/// How long a comparison may take besides its round trips. By default, a member waits a second for the reports of its peers.
+/// How long a comparison may take besides its round trips. By default, a member waits a second for the
+/// reports of its peers.
 const COMPARISON_TIME: Duration = Duration::from_secs(2);
 
-/// Returns the reports that a member collects from its peers. The list is empty if the member lacks the Members RPC.
+/// Returns the reports that a member collects from its peers. The list is empty if the member lacks the
+/// Members RPC.
 pub(crate) async fn reports(link: &Link) -> Vec<MemberReport> {
     link.send(MembersRequest {}).await.map(|response| response.members).unwrap_or_default()
 }
 
-/// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of `one`, or empty.
+/// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of
+/// `one`, or empty.
 pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) -> bool {
     if let Some((one, other)) = one.confirmation.zip(other.confirmation) {
-        // Members that follow the same leader process belong to one cluster. Otherwise a comparison is needed, for which only root has the permission.
+        // Members that follow the same leader process belong to one cluster. Otherwise a comparison is
+        // needed, for which only root has the permission.
         if one.leader_process != 0 && one.leader_process == other.leader_process || !one.is_root {
             return false;
         }
@@ -42,7 +47,8 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
     let found = other.send(OverviewRequest {}).await.ok()?;
     let is_same_member = id(&before) == id(&found);
     if is_same_member {
-        // The applied index of a process only grows. If both links lead to one process, `found` lies between `before` and `after`.
+        // The applied index of a process only grows. If both links lead to one process, `found` lies between
+        // `before` and `after`.
         let after = one.send(OverviewRequest {}).await.ok()?;
         let is_between = (before.applied_index..=after.applied_index).contains(&found.applied_index);
         if !is_same_process(&before, &found) || id(&after) == id(&found) && !is_between {
@@ -60,12 +66,14 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
     if Fingerprint::change(one, revision).await?.is_matched_by(other).await.ok()? {
         return Some(false);
     }
-    // The histories differ. If `other` is the very process that `one` has as its peer, and that peer has a client connection (this command's), then `other` is a member with damaged data, and not a twin.
+    // The histories differ. If `other` is the very process that `one` has as its peer, and that peer has a
+    // client connection (this command's), then `other` is a member with damaged data, and not a twin.
     let is_peer = |peer: &OverviewResponse| is_same_process(peer, &found) && peer.connections > 0;
     Some(is_same_member || !report_of(&reports(one).await, &found).is_some_and(is_peer))
 }
 
-/// Whether `one` has applied an entry that the cluster of `other` has not committed. It needs only etcd's RPCs.
+/// Whether `one` has applied an entry that the cluster of `other` has not committed. It needs only etcd's
+/// RPCs.
 async fn is_ahead(one: &Link, other: &Link) -> Option<bool> {
     let applied = one.send(StatusRequest {}).await.ok()?.raft_applied_index;
     let confirmed = other.send(MemberListRequest { linearizable: true }).await.ok()?;
@@ -81,7 +89,8 @@ fn id(overview: &OverviewResponse) -> u64 {
     overview.header.unwrap_or_default().member_id
 }
 
-/// Whether two overviews have the same process number. etcd reports none, so all etcd members count as the same process.
+/// Whether two overviews have the same process number. etcd reports none, so all etcd members count as the
+/// same process.
 pub(crate) fn is_same_process(one: &OverviewResponse, other: &OverviewResponse) -> bool {
     one.process == other.process
 }

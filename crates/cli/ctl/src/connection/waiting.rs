@@ -19,7 +19,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 const DIAGNOSIS: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
 
-/// How long a command waits for a member. Call this after the settings are read. Under the name `etcdctl`, or with a timeout of 0, there is no limit.
+/// How long a command waits for a member. Call this after the settings are read. Under the name `etcdctl`, or
+/// with a timeout of 0, there is no limit.
 pub(super) fn limit(call: &Call) -> Option<Duration> {
     let limit = is_etcdctl_alias(call.command()).then(|| match call.flags.is_given("command-timeout") {
         true => call.timeout(),
@@ -54,7 +55,8 @@ pub(crate) async fn for_member(call: &Call, settings: &Settings) -> Result<(), F
     Err(Failure::new(BAD_CONNECTION, format!("context deadline exceeded: {cause}")))
 }
 
-/// Retries until the endpoint responds. A refusal, such as of a wrong password, counts as a response, because the command reports it later. Fails if no retry can help.
+/// Retries until the endpoint responds. A refusal, such as of a wrong password, counts as a response, because
+/// the command reports it later. Fails if no retry can help.
 async fn response(settings: Settings) -> Result<(), Error> {
     let attempt = async || Client::connect(&settings).await?.call(StatusRequest {}, None).await;
     loop {

@@ -1,7 +1,8 @@
-//! Fetches the authors of writes from the replicas that the member in use cannot reach. An author is the user and the address of the client that wrote.
+//! Fetches the authors of writes from the replicas that the member in use cannot reach. An author is the user
+//! and the address of the client that wrote.
 //!
-//! Only the process that served a write knows its author. A read replica often has no peer URL that the members can reach, but
-//! a command can use its client URL.
+//! Only the process that served a write knows its author. A read replica often has no peer URL that the
+//! members can reach, but a command can use its client URL.
 
 use api::UnaryRequest;
 use futures_util::future::join_all;
@@ -22,7 +23,8 @@ impl<'a> ReplicaAuthors<'a> {
         ReplicaAuthors { cluster, replicas: None }
     }
 
-    /// Sends a request to the replicas in `unreachable`, the list in the member's response to the same request. Removes the replicas that respond from that list, and returns their responses.
+    /// Sends a request to the replicas in `unreachable`, the list in the member's response to the same
+    /// request. Removes the replicas that respond from that list, and returns their responses.
     pub(crate) async fn send<Q: UnaryRequest + Clone>(
         &mut self,
         unreachable: &mut Vec<String>,

@@ -18,7 +18,8 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// Reads the location from the flags and the environment. Returns `None` if the command is to read the cluster's history instead of backups.
+    /// Reads the location from the flags and the environment. Returns `None` if the command is to read the
+    /// cluster's history instead of backups.
     pub(crate) fn of(call: &Call) -> Result<Option<Location>, Failure> {
         let flags = &call.flags;
         if !flags.is_set("from-backup") && !flags.is_given("backup-url") {
@@ -91,7 +92,8 @@ impl Location {
     }
 }
 
-/// Warns if an encryption key was given, but the full backup of a `route` (the files to replay) is not encrypted. Any client with access to the bucket can have written such a file.
+/// Warns if an encryption key was given, but the full backup of a `route` (the files to replay) is not
+/// encrypted. Any client with access to the bucket can have written such a file.
 pub(crate) fn check_encrypted(history: &backup::History, route: &backup::Route) {
     if history.is_unencrypted(route) {
         eprintln!(

@@ -13,18 +13,21 @@ use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences;
 
-/// The number of keys in the first page. Later pages double, up to [`MAX_KEYS`] keys or about [`PAGE_BYTES`] bytes.
+/// The number of keys in the first page. Later pages double, up to [`MAX_KEYS`] keys or about [`PAGE_BYTES`]
+/// bytes.
 const FIRST_KEYS: i64 = 16;
 /// The most keys in a page. etcd counts all remaining keys for each page, so pages must be long.
 const MAX_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
 
-/// The size in bytes of the next page, after a page of `bytes` that needed the time `took`. On a slow link, this is what arrives in half of the timeout.
+/// The size in bytes of the next page, after a page of `bytes` that needed the time `took`. On a slow link,
+/// this is what arrives in half of the timeout.
 fn next_bytes(bytes: usize, took: Duration, timeout: Duration) -> i64 {
     ((bytes as f64 * timeout.div_duration_f64(2 * took)) as i64).clamp(PAGE_BYTES / 8, PAGE_BYTES)
 }
 
-/// Whether an error means that the response exceeded `--max-recv-bytes`. tonic reports that only in the error's text.
+/// Whether an error means that the response exceeded `--max-recv-bytes`. tonic reports that only in the
+/// error's text.
 pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.message().contains("decoded message length too large"))
 }
@@ -42,7 +45,8 @@ pub(crate) struct Pages<'a> {
 impl<'a> Pages<'a> {
     pub(crate) fn new(cluster: &'a Cluster, prefix: &Bytes) -> Pages<'a> {
         let (key, range_end) = differences::range(prefix, false);
-        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to
+        // date.
         let serializable = cluster.link().is_learner();
         let request = RangeRequest { key, range_end, limit: FIRST_KEYS, serializable, ..Default::default() };
         Pages { cluster, prefix: prefix.clone(), request, has_more: true, is_growing: true }
@@ -56,11 +60,13 @@ impl<'a> Pages<'a> {
         let began = Instant::now();
         let page = loop {
             match self.cluster.send(self.request.clone()).await {
-                // The page grew on small values, and now has large ones, so it is requested again with fewer keys.
+                // The page grew on small values, and now has large ones, so it is requested again with fewer
+                // keys.
                 Err(error) if is_too_long(&error) && self.request.limit > 1 => {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
-                // On a slow link, large values cause a timeout instead. The duration of a page with one key then shows how many fit.
+                // On a slow link, large values cause a timeout instead. The duration of a page with one key
+                // then shows how many fit.
                 Err(Error::Late) if self.request.limit > 1 => self.request.limit = 1,
                 response => break response?,
             }
@@ -89,7 +95,8 @@ impl<'a> Pages<'a> {
         (self.request.key, self.request.limit, self.has_more) = (key, FIRST_KEYS, true);
     }
 
-    /// Limits the next page to a multiple of `used`, the number of keys in the last page that the caller needed.
+    /// Limits the next page to a multiple of `used`, the number of keys in the last page that the caller
+    /// needed.
     pub(crate) fn limit_to(&mut self, used: usize) {
         self.request.limit = self.request.limit.min(FIRST_KEYS * used as i64);
     }

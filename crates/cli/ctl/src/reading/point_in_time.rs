@@ -1,4 +1,6 @@
-//! Parses flags such as `--at` and `--since`, whose value is a revision or a time, and resolves times to revisions. Each time is echoed to standard error with its date, zone and revision, so that the user sees how it was understood.
+//! Parses flags such as `--at` and `--since`, whose value is a revision or a time, and resolves times to
+//! revisions. Each time is echoed to standard error with its date, zone and revision, so that the user sees
+//! how it was understood.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -72,13 +74,15 @@ impl<'a> RevisionFlag<'a> {
         Ok(revision)
     }
 
-    /// As [`RevisionFlag::revision`] for the end of a listing, which must omit nothing: an old time is rounded up.
+    /// As [`RevisionFlag::revision`] for the end of a listing, which must omit nothing: an old time is
+    /// rounded up.
     pub(crate) async fn last_revision(self, cluster: &Cluster) -> Result<i64, Failure> {
         let time = match self.parse(cluster).await? {
             PointInTime::Revision(revision) => return Ok(revision),
             PointInTime::Time(time) => time,
         };
-        // Members thin out their samples of old times to one per minute, hour and day. So the time is rounded up to each of these units, until the member's sample is not before it.
+        // Members thin out their samples of old times to one per minute, hour and day. So the time is rounded
+        // up to each of these units, until the member's sample is not before it.
         for step in [1, 60, 3_600, 86_400] {
             let end = Time { seconds: time.seconds + (-time.seconds).rem_euclid(step), ..time };
             let found =
@@ -101,7 +105,8 @@ impl<'a> RevisionFlag<'a> {
 
     /// Parses the value. A time must be in the past.
     pub(crate) async fn parse(self, cluster: &Cluster) -> Result<PointInTime, Failure> {
-        // The members' clocks date the revisions, so a relative time such as "10 minutes ago" uses a member's clock, and not this machine's.
+        // The members' clocks date the revisions, so a relative time such as "10 minutes ago" uses a member's
+        // clock, and not this machine's.
         let overview =
             if number(self.text).is_none() { cluster.send(OverviewRequest {}).await.ok() } else { None };
         let point = self.parse_at(overview.map_or_else(now, |member| member.clock / 1_000))?;
@@ -114,7 +119,8 @@ impl<'a> RevisionFlag<'a> {
         Ok(point)
     }
 
-    /// Whether the value is `now`. That means the newest revision, even one from the current second, which a time would leave out.
+    /// Whether the value is `now`. That means the newest revision, even one from the current second, which a
+    /// time would leave out.
     pub(crate) fn is_now(self) -> bool {
         self.text.trim().eq_ignore_ascii_case("now")
     }
@@ -151,7 +157,8 @@ fn number(text: &str) -> Option<i64> {
     text.split(',').skip(1).all(|group| group.len() == 3).then(|| text.replace(',', "").parse().ok())?
 }
 
-/// Finds the last revision that is not later than `time`. A member only knows the times at which it was running, so if it fails, the other members are queried.
+/// Finds the last revision that is not later than `time`. A member only knows the times at which it was
+/// running, so if it fails, the other members are queried.
 async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Error> {
     let request = MomentRequest { time: time.seconds, revision: 0 };
     let first = match cluster.send(request).await {

@@ -1,5 +1,5 @@
-//! Finds an API server's `--etcd-prefix`, which is called a root here. A key alone does not show where its root ends:
-//! `/registry/blue/namespaces/shop` can be a Namespace, or an object of the kind `blue`.
+//! Finds an API server's `--etcd-prefix`, which is called a root here. A key alone does not show where its
+//! root ends: `/registry/blue/namespaces/shop` can be a Namespace, or an object of the kind `blue`.
 
 use api::cairnpb::{HistoryRequest, Version};
 use bytes::Bytes;
@@ -19,12 +19,14 @@ pub(crate) fn is_object(value: &[u8]) -> bool {
 
 /// A source of the versions of keys: a cluster, or what was read from its backups.
 pub(crate) trait Versions {
-    /// Returns the newest version of a key before the revision `before`, or the newest of all versions if `before` is 0.
+    /// Returns the newest version of a key before the revision `before`, or the newest of all versions if
+    /// `before` is 0.
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure>;
 }
 
 impl Versions for Cluster {
-    /// Also returns `None` if the history cannot be read, as on etcd or without the role root. An undo from a backup must still work in those cases.
+    /// Also returns `None` if the history cannot be read, as on etcd or without the role root. An undo from a
+    /// backup must still work in those cases.
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
         let request =
             HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };
@@ -48,7 +50,8 @@ impl Versions for mvcc::Store {
     }
 }
 
-/// Whether a folder is a root. A root has the Namespace `default`, which every API server creates and none deletes.
+/// Whether a folder is a root. A root has the Namespace `default`, which every API server creates and none
+/// deletes.
 pub(crate) async fn is_root(versions: &impl Versions, folder: &[u8]) -> Result<bool, Failure> {
     let found = versions.newest(&Container::namespace(folder, "default").key(), 0).await?;
     Ok(found.is_some_and(|version| is_object(&version.value)))

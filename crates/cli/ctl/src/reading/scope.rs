@@ -1,4 +1,5 @@
-//! The keys that `log`, `diff` and `undo` work on: a prefix or `--tenant`, narrowed by `--namespace`, `--crd`, `--kind` and `--exclude`.
+//! The keys that `log`, `diff` and `undo` work on: a prefix or `--tenant`, narrowed by `--namespace`,
+//! `--crd`, `--kind` and `--exclude`.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +31,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Reads the argument and the flags. None if there are several arguments, or if nothing names keys. [`Scope::resolve`]
-    /// completes the result.
+    /// Reads the argument and the flags. None if there are several arguments, or if nothing names keys.
+    /// [`Scope::resolve`] completes the result.
     pub(crate) fn of(call: &Call) -> Result<Option<Scope>, Failure> {
         let excluded = call.flags.each("exclude").into_iter().map(|prefix| text::bytes(prefix).to_vec());
         let selection = Selection {
@@ -70,7 +71,8 @@ impl Scope {
         Ok(())
     }
 
-    /// As [`Scope::resolve`], for any source of tenants and versions, such as a backup. Returns a note for the user if the prefix was changed.
+    /// As [`Scope::resolve`], for any source of tenants and versions, such as a backup. Returns a note for
+    /// the user if the prefix was changed.
     pub(crate) async fn locate(
         &mut self,
         call: &Call,
@@ -85,7 +87,8 @@ impl Scope {
         }
         let folder = [self.prefix.strip_suffix(b"/").unwrap_or(&self.prefix), b"/"].concat();
         let root = self.root_above(versions, &folder).await?;
-        // A root or a tenant's prefix gets its trailing slash: `--etcd-prefix=/cp1` means /cp1/, and not /cp10/ too. A printed command, which has `--plan`, keeps its prefix as it is.
+        // A root or a tenant's prefix gets its trailing slash: `--etcd-prefix=/cp1` means /cp1/, and not
+        // /cp10/ too. A printed command, which has `--plan`, keeps its prefix as it is.
         let is_whole = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
         if is_whole && !is_literal && self.prefix != folder {
@@ -113,7 +116,8 @@ impl Scope {
         Ok(note)
     }
 
-    /// Finds the longest root at or above a folder. The folder itself counts as a root if the selected container is or was stored in it.
+    /// Finds the longest root at or above a folder. The folder itself counts as a root if the selected
+    /// container is or was stored in it.
     async fn root_above<'f>(
         &self,
         versions: &impl Versions,
@@ -141,7 +145,8 @@ impl Scope {
     ) -> Result<(), Failure> {
         let mut tried = BTreeSet::new();
         for pair in pairs {
-            // An object's name has no slash, so a slash in it shows that the key was parsed with the wrong root.
+            // An object's name has no slash, so a slash in it shows that the key was parsed with the wrong
+            // root.
             let is_explained = self.path(pair).is_some_and(|path| !path.name.contains('/'));
             let mut folders = roots::candidates(&pair.key);
             folders.retain(|folder| !tried.contains(folder));
@@ -171,7 +176,8 @@ impl Scope {
         }
     }
 
-    /// Warns if no stored object has the selected namespace or kind, since a misspelled name would look as if nothing had changed. This is not an error, because a backup may have such objects.
+    /// Warns if no stored object has the selected namespace or kind, since a misspelled name would look as if
+    /// nothing had changed. This is not an error, because a backup may have such objects.
     pub(crate) async fn check_names(&self, cluster: &Cluster) {
         let Selection { root, namespace, kinds, .. } = &self.selection;
         if !self.selection.is_of_objects() {
@@ -232,7 +238,8 @@ impl Scope {
         Container::at(&pair.key).filter(|one| self.path(pair).is_some_and(|path| path.root == one.root))
     }
 
-    /// Whether an undo leaves a selected key alone, because it is a Kubernetes Lease or Event that neither `--kind` nor the prefix names.
+    /// Whether an undo leaves a selected key alone, because it is a Kubernetes Lease or Event that neither
+    /// `--kind` nor the prefix names.
     pub(crate) fn spares(&self, difference: &Difference) -> bool {
         let mut paths = difference.before.iter().chain(&difference.after).filter_map(|pair| self.path(pair));
         self.selection.kinds.is_empty()

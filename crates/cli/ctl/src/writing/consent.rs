@@ -66,7 +66,8 @@ pub(crate) fn print_text(is_json: bool, text: &str) -> Result<(), Failure> {
     output::text(text)
 }
 
-/// Shows the plan and prompts for consent, depending on the flags and the terminal. Fails if the plan has changes that will not be written, except in a dry run.
+/// Shows the plan and prompts for consent, depending on the flags and the terminal. Fails if the plan has
+/// changes that will not be written, except in a dry run.
 pub(crate) async fn obtain(
     call: &Call,
     cluster: &Cluster,

@@ -1,4 +1,5 @@
-//! Decides what `undo` does to each key. `import` uses the same steps and actions. Nothing here sends a request.
+//! Decides what `undo` does to each key. `import` uses the same steps and actions. Nothing here sends a
+//! request.
 
 use std::collections::BTreeSet;
 
@@ -17,21 +18,27 @@ pub(crate) enum Action {
     PutBack,
     Change,
     Delete,
-    /// Skipped: the key belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
+    /// Skipped: the key belongs to a lock or an election. Deleting it would let in a second holder, and
+    /// putting it back would block the lock.
     Lock,
-    /// Skipped: the key is a Kubernetes Lease or Event. Their writers keep them current, and an old Lease can give an election two leaders.
+    /// Skipped: the key is a Kubernetes Lease or Event. Their writers keep them current, and an old Lease can
+    /// give an election two leaders.
     Spared,
-    /// Skipped: the wanted version is a Kubernetes object that was already being deleted, and no earlier version is left.
+    /// Skipped: the wanted version is a Kubernetes object that was already being deleted, and no earlier
+    /// version is left.
     Terminating,
-    /// Skipped: the key holds an encrypted Kubernetes object that has changed, either by an ordinary update or by a mark for deletion.
+    /// Skipped: the key holds an encrypted Kubernetes object that has changed, either by an ordinary update
+    /// or by a mark for deletion.
     MaybeMarked,
-    /// Skipped: the key has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
+    /// Skipped: the key has a live lease, or would get one. Some clients build locks and elections from such
+    /// keys, under any name.
     Leased,
     /// Skipped: the key's lease is gone, so the restored key would never expire.
     Expired,
     /// Skipped: the key was written after revision `seen`.
     WrittenLater,
-    /// The key was written after revision `seen`, and already has the wanted state, probably from an interrupted run.
+    /// The key was written after revision `seen`, and already has the wanted state, probably from an
+    /// interrupted run.
     AlreadyDone,
     /// Skipped: the transaction that compares and writes the key is larger than the members accept.
     TooLarge,
@@ -61,7 +68,8 @@ pub(crate) struct Step {
     pub(crate) revives: bool,
     /// The revision of the value in `wanted`, if that is from before the object's deletion began.
     pub(crate) earlier: Option<i64>,
-    /// The step's place in the order of writing. Lower stages are written first, and no request has steps of two stages.
+    /// The step's place in the order of writing. Lower stages are written first, and no request has steps of
+    /// two stages.
     pub(crate) stage: usize,
 }
 
@@ -104,12 +112,16 @@ pub(crate) struct Rules {
     pub(crate) include_leased: bool,
     /// The keys of `--overwrite`.
     pub(crate) named: BTreeSet<Bytes>,
-    /// Whether `--exact` names the only key. That allows writing a lock's key, of the form `NAME/LEASE`, for which no undo command is ever printed. Any other key with a lease stays protected, because `log` prints `--exact` for such keys without the user having chosen it.
+    /// Whether `--exact` names the only key. That allows writing a lock's key, of the form `NAME/LEASE`, for
+    /// which no undo command is ever printed. Any other key with a lease stays protected, because `log`
+    /// prints `--exact` for such keys without the user having chosen it.
     pub(crate) is_exact: bool,
 }
 
 impl Rules {
-    /// Plans the step from `before`, the version at revision `seen`, to `after`, the wanted version. Returns `None` if only their revisions differ. Also returns `None` for Kubernetes' compaction counter, because an API server panics if that key vanishes.
+    /// Plans the step from `before`, the version at revision `seen`, to `after`, the wanted version. Returns
+    /// `None` if only their revisions differ. Also returns `None` for Kubernetes' compaction counter, because
+    /// an API server panics if that key vanishes.
     pub(crate) fn step(&self, difference: Difference) -> Option<Step> {
         let Difference { before: now, after: mut wanted } = difference;
         let key =

@@ -17,7 +17,8 @@ fn advice(Tenant { name, .. }: &Tenant) -> String {
     format!("raise the quota with `cairn tenant set {name} --quota SIZE`")
 }
 
-/// For each tenant whose quota has no room for the growing steps, moves the steps that free space to the first stage. They need an earlier request, because a member does not subtract what the same request frees.
+/// For each tenant whose quota has no room for the growing steps, moves the steps that free space to the
+/// first stage. They need an earlier request, because a member does not subtract what the same request frees.
 pub(crate) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
     for tenant in tenants {
         if tenant.bytes + writes(tenant, steps).map(|step| step.growth.max(0)).sum::<i64>() > tenant.quota {
@@ -42,7 +43,8 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As [`failure`], for the request that wrote `steps`. A tenant's quota and the cluster's quota cause the same error text, so this finds out which quota was exceeded.
+/// As [`failure`], for the request that wrote `steps`. A tenant's quota and the cluster's quota cause the
+/// same error text, so this finds out which quota was exceeded.
 pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> Failure {
     if error.is(api::Error::NoSpace)
         && let Ok(overview) = cluster.link().overview().await

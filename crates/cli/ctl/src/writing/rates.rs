@@ -1,12 +1,15 @@
 //! Paces the writes of `import`, so that a tenant's own clients keep a share of its write rate.
 //!
-//! Once a tenant has used up its rate, the members delay all its writes until the rate has covered the last request, and fail them after two seconds. So each request has only the bytes that the rate allows in one [`TURN`]. After a request that was delayed, the command pauses, so that the other clients go first.
+//! Once a tenant has used up its rate, the members delay all its writes until the rate has covered the last
+//! request, and fail them after two seconds. So each request has only the bytes that the rate allows in one
+//! [`TURN`]. After a request that was delayed, the command pauses, so that the other clients go first.
 
 use std::time::Duration;
 
 use api::cairnpb::Tenant;
 
-/// How much of a tenant's write rate one request may use, as a time. Another client may have to wait for two turns.
+/// How much of a tenant's write rate one request may use, as a time. Another client may have to wait for two
+/// turns.
 const TURN: Duration = Duration::from_millis(750);
 
 /// A member retries each waiting write within this time.
@@ -39,14 +42,17 @@ impl Rates {
     pub(super) fn limit(&self, key: &[u8]) -> Option<usize> {
         let turn = |rate: f64| (rate * TURN.as_secs_f64()) as usize;
         if self.is_hidden {
-            // The user may not read the rate, so a lower bound is used: a lower rate would not have admitted what was written so far.
+            // The user may not read the rate, so a lower bound is used: a lower rate would not have admitted
+            // what was written so far.
             return Some(turn(self.written as f64 / (BURST + self.elapsed).as_secs_f64()).max(FIRST_BYTES));
         }
         let owners = self.tenants.iter().filter(|tenant| key.starts_with(&tenant.prefix));
         owners.map(|tenant| turn(tenant.write_rate as f64)).min()
     }
 
-    /// The pause before writing a value that is larger than one turn of a known rate. The pause lets the value fit into the burst beside the other clients' writes. Only the bytes beyond the first burst count.
+    /// The pause before writing a value that is larger than one turn of a known rate. The pause lets the
+    /// value fit into the burst beside the other clients' writes. Only the bytes beyond the first burst
+    /// count.
     pub(super) fn pause_before(&self, key: &[u8], bytes: usize) -> Duration {
         let limit = self.limit(key).filter(|limit| bytes > *limit && self.written > 0 && !self.is_hidden);
         limit.map_or(Duration::ZERO, |limit| {
@@ -55,7 +61,8 @@ impl Rates {
         })
     }
 
-    /// Records a request that wrote `bytes` to keys with a [limit](Rates::limit), and needed the time `took`. Returns the pause before the next request.
+    /// Records a request that wrote `bytes` to keys with a [limit](Rates::limit), and needed the time `took`.
+    /// Returns the pause before the next request.
     pub(super) fn pause_after(&mut self, bytes: usize, took: Duration) -> Duration {
         let quickest = *self.quickest.insert(self.quickest.unwrap_or(took).min(took));
         let waited = took.saturating_sub(quickest);

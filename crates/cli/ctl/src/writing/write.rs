@@ -1,9 +1,12 @@
 //! Writes the steps of a plan.
 //!
-//! Each key has a small transaction that compares its revision with the one in the plan, and many such transactions are sent in one request. So a key that was written meanwhile is left alone, the other keys are still written, and repeating a request or the whole command is safe.
+//! Each key has a small transaction that compares its revision with the one in the plan, and many such
+//! transactions are sent in one request. So a key that was written meanwhile is left alone, the other keys
+//! are still written, and repeating a request or the whole command is safe.
 //!
-//! Only one request is in flight, so the keys that are written are always the first ones of the plan. To need few round trips,
-//! requests grow while they are quick, and nest their transactions in groups to stay within `--max-txn-ops`.
+//! Only one request is in flight, so the keys that are written are always the first ones of the plan. To need
+//! few round trips, requests grow while they are quick, and nest their transactions in groups to stay within
+//! `--max-txn-ops`.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -33,10 +36,12 @@ use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
-/// The bytes of keys and values in the first request. Later requests have up to twice as many, which is still below the members' default `--max-request-bytes`. A longer value is sent alone.
+/// The bytes of keys and values in the first request. Later requests have up to twice as many, which is still
+/// below the members' default `--max-request-bytes`. A longer value is sent alone.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// A request has at most this many times the steps of the first request, because the writes of other clients wait while it is applied.
+/// A request has at most this many times the steps of the first request, because the writes of other clients
+/// wait while it is applied.
 const MAX_GROWTH: usize = 8;
 
 /// How often a request is retried because a lease has expired meanwhile.
@@ -79,7 +84,8 @@ impl<'a> Batches<'a> {
         Ok(Batches { signals, is_interrupted: false, size, resume, total, progress: Progress::default() })
     }
 
-    /// Passes the steps to `send`, as many at a time as fit into one request. After a signal, it finishes the request that is under way, and stops.
+    /// Passes the steps to `send`, as many at a time as fit into one request. After a signal, it finishes the
+    /// request that is under way, and stops.
     pub(crate) async fn write(
         &mut self,
         steps: &mut [Step],
@@ -155,7 +161,8 @@ pub(crate) struct RequestSize {
     /// The most steps that the members accept, as far as is known.
     accepted: usize,
     growth: usize,
-    /// How often the next request may be retried if a write rate throttles it: once for each request that was saved by growing the last one.
+    /// How often the next request may be retried if a write rate throttles it: once for each request that was
+    /// saved by growing the last one.
     retries: usize,
     timeout: Duration,
     pub(crate) rates: Rates,
@@ -178,7 +185,8 @@ impl RequestSize {
     fn of(&self, steps: &[Step]) -> usize {
         let mut replaced = 0;
         let grown = steps.iter().take(self.first.saturating_mul(self.growth)).take_while(|step| {
-            // A watcher gets a revision in one message, with the previous values, and most clients accept 4 MiB.
+            // A watcher gets a revision in one message, with the previous values, and most clients accept 4
+            // MiB.
             replaced += step.replaced as usize;
             replaced <= 2 * BATCH_BYTES
         });
@@ -193,7 +201,8 @@ impl RequestSize {
         fitting.count().max(1)
     }
 
-    /// Adapts the size after a request that needed the time `took`. The size doubles if a request twice as slow would leave half of the timeout to spare, and is halved otherwise.
+    /// Adapts the size after a request that needed the time `took`. The size doubles if a request twice as
+    /// slow would leave half of the timeout to spare, and is halved otherwise.
     fn adapt(&mut self, took: Duration) {
         self.retries = self.growth - 1;
         self.growth =
@@ -201,7 +210,8 @@ impl RequestSize {
     }
 }
 
-/// Estimates the bytes that a step adds to a request. The key occurs three times: in the comparison, the write and the read.
+/// Estimates the bytes that a step adds to a request. The key occurs three times: in the comparison, the
+/// write and the read.
 fn request_bytes(step: &Step) -> usize {
     3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64
 }
@@ -222,7 +232,8 @@ fn is_too_large(error: &Error) -> bool {
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
-/// Sends an encoded request, which is one of `in_flight` concurrent ones. Returns `None` if it is too large for the members, or for the command's own `--max-request-bytes`.
+/// Sends an encoded request, which is one of `in_flight` concurrent ones. Returns `None` if it is too large
+/// for the members, or for the command's own `--max-request-bytes`.
 pub(crate) async fn send<Q: UnaryRequest>(
     cluster: &Cluster,
     in_flight: usize,
@@ -238,7 +249,8 @@ pub(crate) async fn send<Q: UnaryRequest>(
         .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
 }
 
-/// Writes the steps in one request. Returns [`Written::TooLarge`] only for several steps, so that the caller can split them.
+/// Writes the steps in one request. Returns [`Written::TooLarge`] only for several steps, so that the caller
+/// can split them.
 pub(crate) async fn write_batch(
     cluster: &Cluster,
     steps: &mut [Step],
@@ -250,7 +262,8 @@ pub(crate) async fn write_batch(
     }
 }
 
-/// Writes a value that fits into a put, but not into a transaction. A put compares nothing, so it is used only for a key that `--overwrite` names.
+/// Writes a value that fits into a put, but not into a transaction. A put compares nothing, so it is used
+/// only for a key that `--overwrite` names.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
         match send::<PutRequest>(cluster, 1, put(wanted).encode_to_vec()).await {
@@ -303,7 +316,8 @@ async fn write_compared(
     ))
 }
 
-/// Encodes one transaction that runs these steps in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so n steps are split into about √n groups of √n transactions.
+/// Encodes one transaction that runs these steps in their order. `--max-txn-ops` limits the sum of the
+/// lengths of nested lists, so n steps are split into about √n groups of √n transactions.
 fn grouped(steps: &[&Step]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(steps.iter().map(|step| request_bytes(step)).sum());
     nest(steps.chunks(steps.len().isqrt().max(1)), &mut encoded, |group, out| {
@@ -312,7 +326,8 @@ fn grouped(steps: &[&Step]) -> Vec<u8> {
     encoded
 }
 
-/// Encodes a transaction with one nested transaction for each item, which `encode` writes. This is done by hand, because prost would compute the length of each nested message again at every level above it.
+/// Encodes a transaction with one nested transaction for each item, which `encode` writes. This is done by
+/// hand, because prost would compute the length of each nested message again at every level above it.
 fn nest<T>(each: impl ExactSizeIterator<Item = T>, out: &mut Vec<u8>, encode: impl Fn(T, &mut Vec<u8>)) {
     /// The protobuf field numbers of `TxnRequest.success` and `RequestOp.request_txn`.
     const SUCCESS: u32 = 2;
@@ -341,7 +356,8 @@ fn add_results<'a>(response: &'a TxnResponse, results: &mut Vec<&'a TxnResponse>
     }
 }
 
-/// Builds the transaction for one key. It writes the key if its revision is still the planned one, and otherwise reads the key.
+/// Builds the transaction for one key. It writes the key if its revision is still the planned one, and
+/// otherwise reads the key.
 pub(crate) fn request(step: &Step) -> TxnRequest {
     let key = || step.key.clone();
     let compare = Compare {

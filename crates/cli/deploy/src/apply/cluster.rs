@@ -1,4 +1,5 @@
-//! The requests that `apply` sends to the cluster, with the folder's certificate for the user `root`. Each observation uses new connections.
+//! The requests that `apply` sends to the cluster, with the folder's certificate for the user `root`. Each
+//! observation uses new connections.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -83,13 +84,15 @@ impl Cluster {
 
     async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
         let client = self.connect(host).await?;
-        // This linearizable read shows whether the server is ready, and makes the following responses current.
+        // This linearizable read shows whether the server is ready, and makes the following responses
+        // current.
         let mut is_ready =
             send(&client, RangeRequest { key: "health".into(), count_only: true, ..Default::default() })
                 .await
                 .is_ok();
         let overview = send(&client, OverviewRequest {}).await?;
-        // A member whose data differs from the majority's serves no keys, but votes. It counts as ready, so that the others may restart, for example to enable --auto-repair.
+        // A member whose data differs from the majority's serves no keys, but votes. It counts as ready, so
+        // that the others may restart, for example to enable --auto-repair.
         let has_differing_data =
             !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers));
         if has_differing_data {
@@ -111,7 +114,8 @@ impl Cluster {
         Client::connect(&self.settings.at(&endpoint)).await.map_err(|error| error.to_string())
     }
 
-    /// Sends a request to `host`, with retries while the cluster is unavailable. The error `done` means that the change was made earlier, and counts as a success.
+    /// Sends a request to `host`, with retries while the cluster is unavailable. The error `done` means that
+    /// the change was made earlier, and counts as a success.
     fn change<Q: UnaryRequest + Clone>(
         &self,
         host: &str,
@@ -124,7 +128,8 @@ impl Cluster {
             loop {
                 match client.call(request.clone(), Some(until + TIMEOUT)).await {
                     Err(error) if done.is_some_and(|done| error.is(done)) => return Ok(()),
-                    // A cluster refuses membership changes until its members have been connected for five seconds.
+                    // A cluster refuses membership changes until its members have been connected for five
+                    // seconds.
                     Err(error) if error.is_unavailable() && Instant::now() < until => {
                         tokio::time::sleep(TIMEOUT / 5).await
                     }

@@ -20,7 +20,8 @@ pub(super) struct Goal {
     /// The wanted configuration of each member and standby that is not revoked, by host.
     pub configs: BTreeMap<String, Config>,
     pub standbys: Hosts,
-    /// The listed or removed machines whose certificates are revoked. They are never contacted, since an intruder may control them.
+    /// The listed or removed machines whose certificates are revoked. They are never contacted, since an
+    /// intruder may control them.
     pub revoked: Hosts,
     /// The machine of each peer certificate, by its serial number.
     pub holders: BTreeMap<String, String>,
@@ -31,11 +32,13 @@ pub(super) struct Goal {
     pub creates: bool,
     pub is_files_only: bool,
     pub overwrite: Hosts,
-    /// For each new machine that this run leaves out, the reason. `fitness` decides that once, before the first change.
+    /// For each new machine that this run leaves out, the reason. `fitness` decides that once, before the
+    /// first change.
     pub unfit: BTreeMap<String, String>,
 }
 
-/// The contents of `/etc/cairn`, wanted or observed. In an observed one, values that the folder does not know are replaced by keyed digests: see `sealed`.
+/// The contents of `/etc/cairn`, wanted or observed. In an observed one, values that the folder does not know
+/// are replaced by keyed digests: see `sealed`.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Config {
     pub variables: Variables,
@@ -202,7 +205,9 @@ impl Facts {
         all.filter(|(_, server)| server.is_ready && !server.is_replica)
     }
 
-    /// Queries the servers with `query`. They do not respond at the same instant, so a machine that joins meanwhile can seem to belong to another cluster. The query is therefore repeated, a few times at most, while their member lists differ.
+    /// Queries the servers with `query`. They do not respond at the same instant, so a machine that joins
+    /// meanwhile can seem to belong to another cluster. The query is therefore repeated, a few times at most,
+    /// while their member lists differ.
     pub(super) fn query_servers(
         &mut self,
         mut query: impl FnMut() -> BTreeMap<String, Result<Server, String>>,
@@ -219,7 +224,8 @@ impl Facts {
         self.serving().next().map(|(_, server)| server)
     }
 
-    /// Whether the voters for which `counts` is true could elect a leader: one of them is connected to enough of the others for a majority of all `voters`.
+    /// Whether the voters for which `counts` is true could elect a leader: one of them is connected to enough
+    /// of the others for a majority of all `voters`.
     pub(super) fn could_elect(&self, voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
         let is_cut = |one: &str, other: &str| {
             self.server(other).and(self.server(one)).is_some_and(|server| server.disconnected.contains(other))
@@ -286,7 +292,8 @@ impl Config {
         all.map(|(name, _)| name.as_str())
     }
 
-    /// The new certificate files that a running server reloads by itself. A CA file that drops a CA is left out, because only a restart closes the connections that this CA has authenticated.
+    /// The new certificate files that a running server reloads by itself. A CA file that drops a CA is left
+    /// out, because only a restart closes the connections that this CA has authenticated.
     pub(super) fn new_certificates<'a>(&'a self, installed: &'a Config) -> Vec<&'a str> {
         let drops = |name: &str| {
             (0..2).any(|at| name == ISSUED[at] && !installed.tls[at].cas.is_subset(&self.tls[at].cas))
@@ -294,7 +301,8 @@ impl Config {
         self.new_files(installed).filter(|name| ISSUED.contains(name) && !drops(name)).collect()
     }
 
-    /// The entries of a revocation list that `installed` lacks. `at` is 0 for the clients' list, and 1 for the peers'.
+    /// The entries of a revocation list that `installed` lacks. `at` is 0 for the clients' list, and 1 for
+    /// the peers'.
     pub(super) fn new_revocations<'a>(
         &'a self,
         installed: &'a Config,
@@ -337,7 +345,9 @@ impl Goal {
         self.configs.keys().chain(self.history.removed.difference(&self.revoked))
     }
 
-    /// Records in `history` that all machines match the folder. If an earlier version of a file then appears on a machine, it counts as a change from outside this folder. Of the removed machines, only those in `absent` are remembered.
+    /// Records in `history` that all machines match the folder. If an earlier version of a file then appears
+    /// on a machine, it counts as a change from outside this folder. Of the removed machines, only those in
+    /// `absent` are remembered.
     pub(super) fn complete(&self, history: &mut FolderHistory, absent: &Hosts) {
         let digests = |config: &Config| {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
@@ -348,7 +358,8 @@ impl Goal {
         history.is_complete = true;
     }
 
-    /// Updates the goal after the folder has revoked `hosts`. `lists` are the new revocation lists for clients and for peers.
+    /// Updates the goal after the folder has revoked `hosts`. `lists` are the new revocation lists for
+    /// clients and for peers.
     pub(super) fn revoke(&mut self, hosts: &Hosts, lists: &[Option<BTreeSet<String>>; 2]) {
         self.revoked.extend(hosts.iter().cloned());
         for (tls, list) in self.configs.values_mut().flat_map(|config| config.tls.iter_mut().zip(lists)) {
@@ -421,7 +432,8 @@ impl Goal {
         all.map(|(host, ..)| host.clone()).collect()
     }
 
-    /// The machines that the new revocation lists would cut off: their certificate is revoked, and this run cannot give them a new one.
+    /// The machines that the new revocation lists would cut off: their certificate is revoked, and this run
+    /// cannot give them a new one.
     pub(super) fn cut_off(&self, facts: &Facts) -> Hosts {
         let in_use = self.reached(facts).filter(|(.., machine)| machine.is_in_use());
         let serials = in_use.flat_map(|(_, config, machine)| config.new_revocations(&machine.config, 1));

@@ -1,6 +1,8 @@
-//! Checks whether the machines that a run creates or adds can work. A machine that cannot is *unfit*. That is decided once, before the first change.
+//! Checks whether the machines that a run creates or adds can work. A machine that cannot is *unfit*. That is
+//! decided once, before the first change.
 //!
-//! An unfit machine makes the whole run fail, unless the run also has urgent steps, which revoke, renew, remove or recover. In that case only the new machines are left out.
+//! An unfit machine makes the whole run fail, unless the run also has urgent steps, which revoke, renew,
+//! remove or recover. In that case only the new machines are left out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,7 +25,8 @@ const LISTENERS: [&str; 4] = [
 /// The first version of systemd with all options and outputs that the steps on a machine use.
 const OLDEST_SYSTEMD: u32 = 239;
 
-/// Returns the goal with its unfit machines filled in, from which the run plans again after each step, and the plan for the operator to approve.
+/// Returns the goal with its unfit machines filled in, from which the run plans again after each step, and
+/// the plan for the operator to approve.
 pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), String> {
     let new = Vec::from_iter(
         goal.reached(facts).filter(|(.., machine)| machine.data == Data::None && !goal.is_files_only),
@@ -45,7 +48,8 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
     }
     let goal = Goal { unfit, ..goal.clone() };
     let plan = plan(&goal, facts)?;
-    // A member's restart is urgent, because it may be for new CAs or secrets. A standby's restart is not, because a new list of members also causes it.
+    // A member's restart is urgent, because it may be for new CAs or secrets. A standby's restart is not,
+    // because a new list of members also causes it.
     let is_urgent = |step: &Step| match step.action {
         Action::Restart => step.hosts.is_disjoint(&goal.standbys),
         action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
@@ -106,14 +110,16 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
             .iter()
             .map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
     );
-    // A missing share is tolerated in a recovery: the member serves without backups, and restoring the cluster matters more.
+    // A missing share is tolerated in a recovery: the member serves without backups, and restoring the
+    // cluster matters more.
     if machine.share == Share::Unmounted && is_member(host) && !is_recovery(goal, facts, host, machine) {
         reasons.push(unmounted(config));
     }
     reasons
 }
 
-/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard covers IPv4 and IPv6.
+/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard covers IPv4
+/// and IPv6.
 fn overlap(host: &str, other: IpAddr) -> bool {
     match if host == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>() } {
         Ok(own) => {

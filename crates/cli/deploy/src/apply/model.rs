@@ -1,4 +1,7 @@
-//! A randomized test of `apply`. It generates folders, machines and *jobs*, which are changes that an operator makes. It runs a job once undisturbed, and then with a fault at each of its events, after which an operator with a stale folder tries too. `model/world.rs` asserts that each step is safe. This file asserts that a run follows its plan, and that jobs finish.
+//! A randomized test of `apply`. It generates folders, machines and *jobs*, which are changes that an
+//! operator makes. It runs a job once undisturbed, and then with a fault at each of its events, after which
+//! an operator with a stale folder tries too. `model/world.rs` asserts that each step is safe. This file
+//! asserts that a run follows its plan, and that jobs finish.
 
 #![allow(clippy::unwrap_used)]
 

@@ -22,7 +22,8 @@ use crate::folder::{Files, SETTINGS};
 const ARCHIVE_BINARY: &str = "/usr/local/bin/cairn";
 const DEBIAN_BINARY: &str = "/usr/bin/cairn";
 
-/// Builds a configuration from a machine's files and their digests. `files` needs to contain only the settings and the public files.
+/// Builds a configuration from a machine's files and their digests. `files` needs to contain only the
+/// settings and the public files.
 pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Result<Config, String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     for (name, bytes) in files.iter().filter(|(name, _)| files::is_public(name)) {
@@ -45,7 +46,8 @@ pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Re
     Ok(Config { variables: env_file::variables(&text(files, SETTINGS)), digests, tls })
 }
 
-/// Observes a machine over SSH. `wanted` is the folder's configuration for it, or `None` if the machine was removed from the folder.
+/// Observes a machine over SSH. `wanted` is the folder's configuration for it, or `None` if the machine was
+/// removed from the folder.
 pub(super) fn machine(
     session: &mut Session,
     host: &str,
@@ -98,7 +100,8 @@ pub(super) fn machine(
     let is_leaving = wanted.is_none();
     let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
     (machine.data, machine.origin) = match data(session, &wanted) {
-        // If the data of a removed machine cannot be read, it is assumed to be a member's, so that a failed disk does not keep the service from being disabled.
+        // If the data of a removed machine cannot be read, it is assumed to be a member's, so that a failed
+        // disk does not keep the service from being disabled.
         Err(_) if is_leaving && !session.is_lost() => return Ok(Machine { data: Data::Member, ..machine }),
         result => result?,
     };
@@ -119,7 +122,8 @@ pub(super) fn machine(
     Ok(machine)
 }
 
-/// Whether the service would run the binary of an archive once that is installed, and the same for a Debian package. An archive's binary replaces a symbolic link at its path, and leaves the link's target alone.
+/// Whether the service would run the binary of an archive once that is installed, and the same for a Debian
+/// package. An archive's binary replaces a symbolic link at its path, and leaves the link's target alone.
 fn accepts(found: &Files) -> [bool; 2] {
     let get = |name| text(found, name).trim().to_owned();
     let is_debian = get("installed") == DEBIAN_BINARY;
@@ -132,7 +136,8 @@ fn accepts(found: &Files) -> [bool; 2] {
     ]
 }
 
-/// Collects what could keep a new machine from working. `variables` is the service's environment if the machine has no data yet; only then are its directories checked.
+/// Collects what could keep a new machine from working. `variables` is the service's environment if the
+/// machine has no data yet; only then are its directories checked.
 pub(super) fn preflight(
     session: &mut Session,
     hosts: &[&str],
@@ -154,7 +159,8 @@ pub(super) fn preflight(
     Ok(preflight)
 }
 
-/// Parses an address in `/proc/net/tcp` or `tcp6`. Its 32-bit words are little-endian on both supported architectures.
+/// Parses an address in `/proc/net/tcp` or `tcp6`. Its 32-bit words are little-endian on both supported
+/// architectures.
 fn socket(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_le_bytes);
@@ -207,7 +213,8 @@ fn last_error(log: &str) -> String {
 }
 
 fn read_facts(session: &mut Session, call: Vec<&str>) -> Result<Files, String> {
-    // The output of a failed call also has the facts that were printed before the error. They are left out of the message.
+    // The output of a failed call also has the facts that were printed before the error. They are left out of
+    // the message.
     let message =
         |output: String| Vec::from_iter(output.lines().filter(|line| decoded(line).is_empty())).join("\n");
     session.call(&[call]).map(|output| decoded(&output)).map_err(message)
@@ -228,7 +235,8 @@ fn pairs(text: &str, separator: char) -> Variables {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Reads the architecture and the binary's digest from a package. Returns `None` unless `bytes` are Cairn's Debian package or archive.
+/// Reads the architecture and the binary's digest from a package. Returns `None` unless `bytes` are Cairn's
+/// Debian package or archive.
 pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
     let is_debian = bytes.starts_with(b"!<arch>");
     let mut packed = Vec::new();
@@ -267,7 +275,8 @@ mod tests {
 
     use std::os::unix::fs::PermissionsExt as _;
 
-    /// Runs `is_mounted` on a machine where `folder` belongs to `owner`, and is on `mount`: a mount point, a type and a source directory.
+    /// Runs `is_mounted` on a machine where `folder` belongs to `owner`, and is on `mount`: a mount point, a
+    /// type and a source directory.
     fn is_mounted(folder: &str, mount: &str, owner: &str) -> bool {
         let tools = tempfile::tempdir().unwrap();
         let point = mount.split(' ').next().unwrap();

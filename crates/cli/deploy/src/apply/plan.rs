@@ -1,11 +1,14 @@
 //! The plan: a pure function of the folder and the facts.
 //!
-//! Each step assumes that the steps before it have succeeded. So only the first step rests on facts alone, and a run performs only that one before it observes and plans again. The steps have this order:
+//! Each step assumes that the steps before it have succeeded. So only the first step rests on facts alone,
+//! and a run performs only that one before it observes and plans again. The steps have this order:
 //!
 //! 1. Install new certificates on all machines, and then new revocation lists. This needs no quorum.
 //! 2. Start the stopped members together, with the new files and package, or create the cluster.
-//! 3. Remove dead members, add new ones singly, and remove living ones. Stop and revoke the removed machines, and start the standbys.
-//! 4. Restart the standbys, the followers and the leader: first all for the package, after a snapshot, and then for the settings.
+//! 3. Remove dead members, add new ones singly, and remove living ones. Stop and revoke the removed machines,
+//!    and start the standbys.
+//! 4. Restart the standbys, the followers and the leader: first all for the package, after a snapshot, and
+//!    then for the settings.
 //! 5. Update the lists of machines, for which members need no restart.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +55,8 @@ pub(super) struct Step {
 #[derive(Default)]
 pub(super) struct Plan {
     pub steps: Vec<Step>,
-    /// For each machine that will still differ from the folder after all steps, the reason. A reason that concerns the whole cluster has the empty host.
+    /// For each machine that will still differ from the folder after all steps, the reason. A reason that
+    /// concerns the whole cluster has the empty host.
     pub left_out: BTreeMap<String, String>,
     pub notes: Vec<String>,
     /// The removed machines that are neither disabled nor revoked, and do not respond.
@@ -78,7 +82,8 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     planner.certificates();
     planner.start();
     if planner.expects_quorum() {
-        // Voters that are not ready are restarted first, because a member that its old settings keep from serving would block all later steps.
+        // Voters that are not ready are restarted first, because a member that its old settings keep from
+        // serving would block all later steps.
         planner.roll(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
         planner.authenticate();
         planner.change_members();
@@ -129,7 +134,8 @@ struct Planner<'a> {
     goal: &'a Goal,
     facts: &'a Facts,
     plan: Plan,
-    /// The voters after the steps that are planned so far. Without a quorum, this starts as the listed members that may have data.
+    /// The voters after the steps that are planned so far. Without a quorum, this starts as the listed
+    /// members that may have data.
     voters: Hosts,
     /// The machines that are ready after the steps that are planned so far.
     ready: Hosts,
@@ -227,7 +233,8 @@ impl<'a> Planner<'a> {
                 "install the files, and create an empty cluster",
             );
         }
-        // The cluster is known to be down if every member either responds without a quorum, or is seen to be stopped or starting.
+        // The cluster is known to be down if every member either responds without a quorum, or is seen to be
+        // stopped or starting.
         let is_down = facts.quorum().is_none()
             && goal.members().all(|host| {
                 let is_waiting =
@@ -393,7 +400,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans the revocation of the removed machines that are stopped. An unreachable machine keeps its certificates: it may be in a lost region, and needs them to learn of a promotion.
+    /// Plans the revocation of the removed machines that are stopped. An unreachable machine keeps its
+    /// certificates: it may be in a lost region, and needs them to learn of a promotion.
     fn revoke(&mut self) {
         let Planner { goal, facts, .. } = *self;
         let is_stopped = |host: &&String| {
@@ -438,7 +446,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans rolling restarts in this order. All machines are first restarted for the package, and only then for the settings, since an older release may not know the new settings.
+    /// Plans rolling restarts in this order. All machines are first restarted for the package, and only then
+    /// for the settings, since an older release may not know the new settings.
     fn roll(&mut self, order: &[String]) {
         let Planner { goal, facts, .. } = *self;
         for (action, host) in [Action::Upgrade, Action::Restart]
@@ -463,7 +472,8 @@ impl<'a> Planner<'a> {
             };
             if self.voters.contains(host) {
                 if let Some(why) = self.why_others_unready(host) {
-                    // A voter that is not ready is not given up here, because it gets a second turn after the removal of dead members.
+                    // A voter that is not ready is not given up here, because it gets a second turn after the
+                    // removal of dead members.
                     if self.ready.contains(host) {
                         self.leave_out(host, format!("cannot restart while {why}"));
                     }
@@ -580,7 +590,8 @@ impl<'a> Planner<'a> {
 }
 
 impl Action {
-    /// Whether this action starts or restarts the service on a machine. A service that already runs with the right settings is left alone, because it may be copying the cluster's data.
+    /// Whether this action starts or restarts the service on a machine. A service that already runs with the
+    /// right settings is left alone, because it may be copying the cluster's data.
     pub(super) fn restarts(self, goal: &Goal, host: &str, machine: &Machine) -> bool {
         self.starts()
             && (self == Action::Create || machine.process.is_none() || goal.needs_restart(host, machine))
@@ -591,7 +602,8 @@ impl Action {
         matches!(self, Action::Certificates | Action::Lists | Action::ClientList)
     }
 
-    /// Whether the action withdraws access, or prepares that. Such a step needs no package, and is performed even after another machine has failed.
+    /// Whether the action withdraws access, or prepares that. Such a step needs no package, and is performed
+    /// even after another machine has failed.
     pub(super) fn withdraws(self) -> bool {
         self.is_reloaded() || matches!(self, Action::Remove | Action::Disable)
     }

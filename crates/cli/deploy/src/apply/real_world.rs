@@ -1,4 +1,5 @@
-//! The [`World`] of real machines. Each action becomes calls of shell functions in `remote/changes.sh`, or requests to the cluster.
+//! The [`World`] of real machines. Each action becomes calls of shell functions in `remote/changes.sh`, or
+//! requests to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -28,7 +29,8 @@ pub(super) struct RealWorld<'a> {
     pub sessions: BTreeMap<String, SessionAttempt>,
     /// The removed hosts whose name or address now leads to a listed machine. They count as empty.
     pub reused: Hosts,
-    /// The removed, absent machines that have not responded in this run. They are not queried again, because that would delay every observation.
+    /// The removed, absent machines that have not responded in this run. They are not queried again, because
+    /// that would delay every observation.
     pub unresponsive: Hosts,
     pub seal: Seal,
     pub cluster: Cluster,
@@ -37,7 +39,8 @@ pub(super) struct RealWorld<'a> {
 }
 
 impl RealWorld<'_> {
-    /// Makes the first observation. If a machine has no data yet, this also runs the preflight checks on all machines.
+    /// Makes the first observation. If a machine has no data yet, this also runs the preflight checks on all
+    /// machines.
     pub(super) fn inspect(&mut self) -> Result<Facts, String> {
         let goal = self.goal;
         let mut facts = self.observe()?;
@@ -58,7 +61,8 @@ impl RealWorld<'_> {
         Ok(facts)
     }
 
-    /// Fails unless every session still responds. A remote shell that responds still holds its machine's lock.
+    /// Fails unless every session still responds. A remote shell that responds still holds its machine's
+    /// lock.
     fn check_locks(&mut self) -> Result<(), String> {
         for (host, session) in &mut self.sessions {
             if let Ok(session) = session {
@@ -77,7 +81,8 @@ impl RealWorld<'_> {
             .ok_or("the machine is unreachable over SSH".to_owned())
     }
 
-    /// Performs an action on a machine. All its commands are sent in one call, so an interrupted run cannot leave new settings without their restart.
+    /// Performs an action on a machine. All its commands are sent in one call, so an interrupted run cannot
+    /// leave new settings without their restart.
     fn change(&mut self, action: Action, host: &str, facts: &Facts) -> Result<String, String> {
         use Action::{Certificates, ClientList, Create, Files, Lists, Prepare, Restart, Upgrade};
         let goal = self.goal;
@@ -108,7 +113,8 @@ impl RealWorld<'_> {
         let installs = !action.is_reloaded() && action != Files;
         let package = goal.new_package(machine).filter(|_| installs && action != Restart);
 
-        // Directories are created and made writable before the settings that name them are installed, because the next run repeats those commands only if the settings still differ.
+        // Directories are created and made writable before the settings that name them are installed, because
+        // the next run repeats those commands only if the settings still differ.
         let mut calls = vec![vec!["add_user", &uid]];
         let restarts = action.restarts(goal, host, machine);
         if installs {
@@ -116,7 +122,8 @@ impl RealWorld<'_> {
             let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
             calls.extend(places.map(|dir| vec!["provide", dir]));
             calls.extend(share(&variables).map(|path| vec!["provide_share", path]));
-            // An archive replaces the unit file, to which an operator may have added the writable directories, so they are allowed again.
+            // An archive replaces the unit file, to which an operator may have added the writable
+            // directories, so they are allowed again.
             let has_new_places = !machine.is_in_use()
                 || package.is_some_and(|one| !one.is_debian)
                 || is_stopped && writable.contains("ReadWritePaths")
@@ -144,7 +151,8 @@ impl RealWorld<'_> {
     }
 }
 
-/// The lines that the unit needs so that the service may write to directories outside of its defaults. The lines must not name the share, or the member could not start while the share is down.
+/// The lines that the unit needs so that the service may write to directories outside of its defaults. The
+/// lines must not name the share, or the member could not start while the share is down.
 fn writable(variables: &Variables) -> String {
     let is_other = |path: &&str| {
         path.starts_with('/')
@@ -167,7 +175,8 @@ impl World for RealWorld<'_> {
                     let machine = match session {
                         Ok(session) => match observe::machine(session, host, goal.configs.get(host), seal) {
                             Err(why) if session.is_lost() => return Err(format!("{host}: {why}")),
-                            // Any other error only makes this machine unknown, so that a failed disk does not block the machine's replacement.
+                            // Any other error only makes this machine unknown, so that a failed disk does not
+                            // block the machine's replacement.
                             result => result,
                         },
                         Err(why) => Err(why.clone()),

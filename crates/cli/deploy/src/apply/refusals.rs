@@ -1,4 +1,5 @@
-//! The conditions under which `apply` refuses to run. [`check`] forbids all steps. [`reach`] still allows the step that revokes users.
+//! The conditions under which `apply` refuses to run. [`check`] forbids all steps. [`reach`] still allows the
+//! step that revokes users.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,8 @@ const ABANDONED: &str = ". The creation of that cluster has not finished. To aba
                          machine: sudo systemctl disable --now cairn && \
                          sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
 
-/// Checks each machine, and then the cluster. An error has a line for each refused machine, or one line for the cluster.
+/// Checks each machine, and then the cluster. An error has a line for each refused machine, or one line for
+/// the cluster.
 pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let lines = Vec::from_iter(goal.reached(facts).filter_map(|(host, config, machine)| {
         let result = ownership(goal, host, config, machine)
@@ -44,7 +46,8 @@ pub(super) fn is_empty(goal: &Goal, facts: &Facts) -> bool {
         && !facts.machines.values().flatten().any(|machine| goal.owns(machine) && machine.data != Data::None)
 }
 
-/// Refuses a machine of another cluster, and a machine with files or settings that this folder has not written, so that no outside change is overwritten.
+/// Refuses a machine of another cluster, and a machine with files or settings that this folder has not
+/// written, so that no outside change is overwritten.
 fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let installed = &machine.config;
     let is_abandoned = value(&installed.variables, STATE) == "new"
@@ -74,7 +77,8 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
         return Ok(());
     }
     let is_written = |digest: &String| goal.history.written.get(host).is_some_and(|all| all.contains(digest));
-    // Until all machines have matched the folder once, a certificate or key from one of the folder's CAs counts as written by it. `ISSUED[2..6]` has the two files for clients, and then the two for peers.
+    // Until all machines have matched the folder once, a certificate or key from one of the folder's CAs
+    // counts as written by it. `ISSUED[2..6]` has the two files for clients, and then the two for peers.
     let is_adopted = |name: &str| {
         let is_ours =
             |at: usize| installed.tls[at].issuer.as_ref().is_some_and(|ca| config.tls[at].cas.contains(ca));
@@ -108,7 +112,8 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
     Ok(())
 }
 
-/// Refuses to give a member with data a new backup location that is not mounted. For empty machines, `fitness` decides that.
+/// Refuses to give a member with data a new backup location that is not mounted. For empty machines,
+/// `fitness` decides that.
 fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let is_new = value(&machine.environment(config), BACKUP_URL) != value(&machine.current(), BACKUP_URL);
     let is_member = machine.data != Data::None && !goal.standbys.contains(host);
@@ -116,7 +121,8 @@ fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Resul
     Ok(())
 }
 
-/// Refuses a server that runs outside of the service or has settings elsewhere. Also refuses new settings that would force a new cluster, lose track of the data or the backup key, or stop all writes.
+/// Refuses a server that runs outside of the service or has settings elsewhere. Also refuses new settings
+/// that would force a new cluster, lose track of the data or the backup key, or stop all writes.
 fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         machine.process.is_none() && facts.server(host).is_some(),
@@ -198,7 +204,8 @@ pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String>
     Ok(())
 }
 
-/// Refuses certificates and cluster secrets with which two machines would reject each other at some step of the change.
+/// Refuses certificates and cluster secrets with which two machines would reject each other at some step of
+/// the change.
 fn trust(config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         config.tls.iter().any(|tls| tls.issuer.is_none() || tls.has_expired),
@@ -243,7 +250,8 @@ fn is_rotating(config: &Config, machine: &Machine) -> bool {
         && (old != new || pairs.any(|(new, old)| new.cas != old.cas || new.issuer != old.issuer))
 }
 
-/// Refuses to run unless there is only one cluster, it is not fenced by a promotion, and the folder describes its members.
+/// Refuses to run unless there is only one cluster, it is not fenced by a promotion, and the folder describes
+/// its members.
 fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     for (host, server) in facts.serving() {
         for (other, second) in facts.serving() {
@@ -282,7 +290,8 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses to run unless SSH reaches a majority of the voters, and the change is safe without the unreachable machines. An error also gives the reason why each of those is unreachable.
+/// Refuses to run unless SSH reaches a majority of the voters, and the change is safe without the unreachable
+/// machines. An error also gives the reason why each of those is unreachable.
 pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let creates =
         || if is_empty(goal, facts) && !goal.is_files_only { creation(goal, facts) } else { Ok(()) };
@@ -333,7 +342,8 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses to create an empty cluster unless `--create` is given, and all machines prove that no cluster has run before.
+/// Refuses to create an empty cluster unless `--create` is given, and all machines prove that no cluster has
+/// run before.
 fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(
         goal.configs

@@ -1,4 +1,5 @@
-//! Carries out an approved plan. A run observes the machines before each step, and checks the result after it.
+//! Carries out an approved plan. A run observes the machines before each step, and checks the result after
+//! it.
 
 mod failures;
 
@@ -26,13 +27,16 @@ pub(super) enum Milestone {
     Finished,
 }
 
-/// Everything that a run observes and changes: the machines, the cluster and the folder. Tests implement it with a model.
+/// Everything that a run observes and changes: the machines, the cluster and the folder. Tests implement it
+/// with a model.
 pub(super) trait World {
-    /// Observes all machines. Fails if the SSH session to a machine is lost, because the machine's lock is then lost too.
+    /// Observes all machines. Fails if the SSH session to a machine is lost, because the machine's lock is
+    /// then lost too.
     fn observe(&mut self) -> Result<Facts, String>;
     /// Copies to each of these machines the package that it needs.
     fn upload(&mut self, hosts: &Hosts, facts: &Facts) -> Result<(), String>;
-    /// Performs an action on `host`, which is empty for an action on the whole cluster. Changes nothing if the lock of any machine is lost.
+    /// Performs an action on `host`, which is empty for an action on the whole cluster. Changes nothing if
+    /// the lock of any machine is lost.
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
     /// Puts back the files that [`Action::Restart`] has replaced.
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
@@ -44,7 +48,8 @@ pub(super) trait World {
     fn now(&self) -> Duration;
 }
 
-/// Runs until no step is left, and returns the final, empty plan. Each approved step is performed at most once.
+/// Runs until no step is left, and returns the final, empty plan. Each approved step is performed at most
+/// once.
 pub(super) fn run(
     world: &mut dyn World,
     goal: &Goal,
@@ -117,7 +122,8 @@ pub(super) fn run(
     }
 }
 
-/// The result of the command. It fails if the final plan leaves a machine out, or if the folder records an unfinished creation.
+/// The result of the command. It fails if the final plan leaves a machine out, or if the folder records an
+/// unfinished creation.
 pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
     let lines =
         Vec::from_iter(plan.left_out.values().map(String::as_str).chain(is_creating.then_some(UNFINISHED)));
@@ -125,7 +131,8 @@ pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
 }
 
 fn covers(approved: &Step, step: &Step) -> bool {
-    // An approved start also covers the steps for a running machine, because the machine may have come up by itself, with its earlier files.
+    // An approved start also covers the steps for a running machine, because the machine may have come up by
+    // itself, with its earlier files.
     let is_part = matches!(approved.action, Action::Start | Action::Join)
         && matches!(
             step.action,
@@ -199,7 +206,8 @@ fn perform_step(
     }
 }
 
-/// Waits until started machines have served for a while, and until those with new certificates accept a connection.
+/// Waits until started machines have served for a while, and until those with new certificates accept a
+/// connection.
 fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) -> Result<(), String> {
     let starts = step.action.starts();
     if !starts && !step.action.is_reloaded() {

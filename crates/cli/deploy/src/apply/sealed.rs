@@ -1,6 +1,10 @@
-//! Compares the settings and files of a machine with those of the folder, although the machine never prints a secret.
+//! Compares the settings and files of a machine with those of the folder, although the machine never prints a
+//! secret.
 //!
-//! `remote/sealed.sh` *seals* each variable and file: it prints only a keyed digest, with a key that is new for each run and travels only to the machine. It also prints the few values that are known to be harmless. [`Seal::open`] replaces each digest by the known value that has this digest. A digest that matches no known value stays, as a placeholder for the value.
+//! `remote/sealed.sh` *seals* each variable and file: it prints only a keyed digest, with a key that is new
+//! for each run and travels only to the machine. It also prints the few values that are known to be harmless.
+//! [`Seal::open`] replaces each digest by the known value that has this digest. A digest that matches no
+//! known value stays, as a placeholder for the value.
 
 use std::collections::BTreeMap;
 
@@ -110,7 +114,8 @@ mod tests {
     use crate::env_file::variables;
     use crate::folder::settings_digest;
 
-    /// Runs the real script on a `cairn.env`, and on a process with its variables. Also returns all that it has printed.
+    /// Runs the real script on a `cairn.env`, and on a process with its variables. Also returns all that it
+    /// has printed.
     fn report(shell: &str, text: &str, folder: Variables) -> (Report, String) {
         let work = tempfile::tempdir().unwrap();
         let mut goal = Goal::default();

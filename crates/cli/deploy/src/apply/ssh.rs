@@ -1,8 +1,10 @@
 //! A root shell on a machine, through the system's `ssh`.
 //!
-//! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each only after the remote side has requested it, so none appears in a process list or in sudo's log.
+//! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each
+//! only after the remote side has requested it, so none appears in a process list or in sudo's log.
 //!
-//! The remote shell holds the machine's lock, and exits if it receives nothing for 45 seconds. A thread sends keep-alives between the calls. The shell ends each response with one of the [`MARKS`].
+//! The remote shell holds the machine's lock, and exits if it receives nothing for 45 seconds. A thread sends
+//! keep-alives between the calls. The shell ends each response with one of the [`MARKS`].
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -12,7 +14,8 @@ use std::time::Duration;
 
 use tty::shell::portable;
 
-/// The remote command: it starts a root shell, through sudo if needed. Every login shell parses this quoting in the same way.
+/// The remote command: it starts a root shell, through sudo if needed. Every login shell parses this quoting
+/// in the same way.
 const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"password"@; exec "$@" sh -c "printf @%s@ ok; exec sh" 2>&1'"#;
 /// What the remote side prints at the end of a response, or to request sudo's password.
 const MARKS: [&str; 3] = ["@ok@", "@failed@", "@password@"];
@@ -33,17 +36,20 @@ pub(super) type SessionAttempt = Result<Session, String>;
 /// Why a session could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
-    /// The connection has failed, for the reason that `ssh` has printed. The run can go on without the machine.
+    /// The connection has failed, for the reason that `ssh` has printed. The run can go on without the
+    /// machine.
     #[error("{0}")]
     Unreachable(String),
-    /// `ssh` cannot be run, or the login with sudo's password has failed. This ends the run, since more attempts could lock the account.
+    /// `ssh` cannot be run, or the login with sudo's password has failed. This ends the run, since more
+    /// attempts could lock the account.
     #[error("{0}")]
     Fatal(String),
 }
 
 pub(super) struct Session {
     ssh: Child,
-    /// The mutex is held for a whole request and its response, so that no keep-alive gets into the middle of an upload.
+    /// The mutex is held for a whole request and its response, so that no keep-alive gets into the middle of
+    /// an upload.
     pipes: Arc<Mutex<Pipes>>,
 }
 
@@ -96,7 +102,8 @@ impl Session {
                 "-oConnectTimeout=10",
                 "-oServerAliveInterval=5",
                 "-oServerAliveCountMax=6",
-                // OpenSSH before 7.6 lacks the option RemoteCommand, and must ignore it. A narrower pattern than `*` would replace the IgnoreUnknown in the user's configuration.
+                // OpenSSH before 7.6 lacks the option RemoteCommand, and must ignore it. A narrower pattern
+                // than `*` would replace the IgnoreUnknown in the user's configuration.
                 "-oIgnoreUnknown=*",
                 "-oRemoteCommand=none",
             ])
@@ -132,8 +139,8 @@ impl Session {
         locked(&self.pipes)
     }
 
-    /// Calls functions of the scripts in `remote` until one fails, and returns their output. The shell reads all calls before it begins, and finishes
-    /// them even if the connection breaks.
+    /// Calls functions of the scripts in `remote` until one fails, and returns their output. The shell reads
+    /// all calls before it begins, and finishes them even if the connection breaks.
     pub(super) fn call(&mut self, calls: &[Vec<&str>]) -> Result<String, String> {
         let lines =
             calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| portable(word))).join(" "));
@@ -167,7 +174,8 @@ impl Pipes {
             Ok(("@ok@", output)) => Ok(output),
             Ok((_, output)) => Err(output),
             Err(why) => {
-                // The session is given up, because a late response would be mistaken for the response to the next call.
+                // The session is given up, because a late response would be mistaken for the response to the
+                // next call.
                 self.input = None;
                 Err(format!("the SSH session is lost: {why}"))
             }
@@ -205,7 +213,8 @@ impl Pipes {
 }
 
 impl Drop for Session {
-    /// Closes the shell's input and waits briefly, so that the shell releases the lock before the next run requests it.
+    /// Closes the shell's input and waits briefly, so that the shell releases the lock before the next run
+    /// requests it.
     fn drop(&mut self) {
         let mut pipes = locked(&self.pipes);
         pipes.input = None;

@@ -1,6 +1,8 @@
 //! The record of all certificates that the CAs of a folder have issued, and their revocation lists.
 //!
-//! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also imports the certificates and lists that are in the folder. So a list never gets shorter, even if the record is lost or an earlier release has run.
+//! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also
+//! imports the certificates and lists that are in the folder. So a list never gets shorter, even if the
+//! record is lost or an earlier release has run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,7 +15,8 @@ use tls::{Holder, Issued, Serial, Signer};
 use crate::files::{PUBLIC, entries, read, write};
 
 const FILE: &str = "issued.json";
-/// The two CAs. Each is represented by a certificate `Holder` that it signs for, from which the name of its files follows.
+/// The two CAs. Each is represented by a certificate `Holder` that it signs for, from which the name of its
+/// files follows.
 const CAS: [Holder<'static>; 2] = [Holder::Server(&[]), Holder::Peer(&[])];
 /// Every machine's certificate has these names.
 pub(crate) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -73,7 +76,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Reads the record of the CAs in `certs`, and changes no file. `machines` are the machines' directories in the cluster folder.
+    /// Reads the record of the CAs in `certs`, and changes no file. `machines` are the machines' directories
+    /// in the cluster folder.
     pub(crate) fn open(certs: &Path, machines: &[PathBuf]) -> Result<Record, String> {
         // A failure to lock is ignored, because NFS cannot lock a directory.
         let _lock = File::open(certs).ok().filter(|folder| folder.lock().is_ok());
@@ -117,7 +121,8 @@ impl Record {
         }
     }
 
-    /// Records a certificate that one of the CAs has signed. Returns the issuer's serial number, or `None` if the certificate was already recorded or has another issuer.
+    /// Records a certificate that one of the CAs has signed. Returns the issuer's serial number, or `None` if
+    /// the certificate was already recorded or has another issuer.
     fn add(&mut self, certificate: &Issued, owners: Vec<Owner>) -> Option<String> {
         let serial = certificate.serial().to_string();
         if self.stored.certificates.iter().any(|entry| entry.serial == serial) {
@@ -148,7 +153,8 @@ impl Record {
         })
     }
 
-    /// Revokes all certificates that `owner` has so far, and returns them. The change is saved by [`Record::write_lists`].
+    /// Revokes all certificates that `owner` has so far, and returns them. The change is saved by
+    /// [`Record::write_lists`].
     pub(super) fn revoke(&mut self, owner: &Owner) -> Vec<Entry> {
         let all = Vec::from_iter(self.of(owner).cloned());
         all.iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial.clone()));
@@ -156,7 +162,8 @@ impl Record {
         all
     }
 
-    /// Revokes the certificates of a machine that has left the cluster, except those that other machines use too.
+    /// Revokes the certificates of a machine that has left the cluster, except those that other machines use
+    /// too.
     pub(crate) fn retire(&mut self, host: &str) {
         let owner = Owner::machine(host);
         let own = Vec::from_iter(self.of(&owner).filter(|entry| entry.owners.len() == 1).cloned());
@@ -164,7 +171,8 @@ impl Record {
         self.stored.retired.insert(owner.name().to_owned());
     }
 
-    /// Whether the operator has revoked a machine, which means that an intruder may control it. A machine that was only [retired](Record::retire) is not distrusted.
+    /// Whether the operator has revoked a machine, which means that an intruder may control it. A machine
+    /// that was only [retired](Record::retire) is not distrusted.
     pub(crate) fn distrusts(&self, host: &str) -> bool {
         let owner = Owner::machine(host);
         self.is_revoked(&owner) && !self.stored.retired.contains(owner.name())
@@ -175,7 +183,8 @@ impl Record {
         list.entry(serial).or_insert(chrono::Utc::now().timestamp());
     }
 
-    /// Fails if the settings of `machines` use a revocation list that the folder has never had, because writing the lists would overwrite it.
+    /// Fails if the settings of `machines` use a revocation list that the folder has never had, because
+    /// writing the lists would overwrite it.
     pub(crate) fn check_lists(&self, machines: &[PathBuf]) -> Result<(), String> {
         for (ca, _) in CAS.map(|holder| holder.ca_names()) {
             let path = format!("/etc/cairn/{ca}.crl");
@@ -212,7 +221,8 @@ impl Record {
         Ok(())
     }
 
-    /// Whether a file differs from a new list only in its date and its signature, which are never the same twice.
+    /// Whether a file differs from a new list only in its date and its signature, which are never the same
+    /// twice.
     fn is_current(&self, file: &Path, list: &[u8]) -> bool {
         let ca = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
         let revoked =
@@ -291,7 +301,8 @@ Only a new CA invalidates them: see docs/revoke.md.\n",
         self.cas().map(|(_, ca)| ca.serial().to_string()).collect()
     }
 
-    /// The CA certificates, each with the name of its file. While a CA is being replaced, its file has two certificates.
+    /// The CA certificates, each with the name of its file. While a CA is being replaced, its file has two
+    /// certificates.
     fn cas(&self) -> impl Iterator<Item = (&'static str, Issued)> {
         CAS.map(|holder| holder.ca_names().0).into_iter().flat_map(|name| {
             Issued::in_file(&self.certs.join(format!("{name}.crt"))).into_iter().map(move |ca| (name, ca))
@@ -301,7 +312,8 @@ Only a new CA invalidates them: see docs/revoke.md.\n",
 
 /// The identifier of the key that has signed a revocation list, if that list never expires.
 fn signer(list: &[u8]) -> Option<&[u8]> {
-    // DER encodings: the date 9999-12-31 of a list that never expires, and the start of the extension with an Authority Key Identifier of 20 bytes.
+    // DER encodings: the date 9999-12-31 of a list that never expires, and the start of the extension with an
+    // Authority Key Identifier of 20 bytes.
     const NEVER: &[u8] = b"\x18\x0f99991231";
     const KEY: &[u8] = b"\x06\x03\x55\x1d\x23\x04\x18\x30\x16\x80\x14";
     let after = |mark: &[u8]| {
@@ -310,7 +322,8 @@ fn signer(list: &[u8]) -> Option<&[u8]> {
     after(NEVER).and(after(KEY))?.get(..20)
 }
 
-/// Derives the owners of a certificate that was not recorded from its names. `cairn cert` adds the loopback names and the name of the machine on which it runs, so those count only if there are no others.
+/// Derives the owners of a certificate that was not recorded from its names. `cairn cert` adds the loopback
+/// names and the name of the machine on which it runs, so those count only if there are no others.
 fn owners_in(certificate: &Issued) -> Vec<Owner> {
     if !certificate.common_name().is_empty() {
         return vec![Owner::User(certificate.common_name().to_owned())];

@@ -1,4 +1,5 @@
-//! Derives a machine's settings, and checks them with the server's parser. Each error and warning names its file and line.
+//! Derives a machine's settings, and checks them with the server's parser. Each error and warning names its
+//! file and line.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -23,7 +24,8 @@ pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
 struct Lines(Vec<(String, Assignment)>);
 
 impl Lines {
-    /// Prefixes a complaint's message with a file and line: that of the last assignment to the first of its variables that the operator has set.
+    /// Prefixes a complaint's message with a file and line: that of the last assignment to the first of its
+    /// variables that the operator has set.
     fn place(&self, host: &str, (variables, message): &Complaint) -> String {
         match variables.iter().find_map(|name| self.0.iter().rfind(|(_, one)| one.name == *name)) {
             Some((place, _)) => format!("{place}: {message}"),
@@ -35,7 +37,8 @@ impl Lines {
 /// The variables that a message is about, and the message.
 type Complaint = (Vec<String>, String);
 
-/// Returns the `cairn.env` of `host`, and the files that it names from elsewhere in the folder. `before` and `after` are the generated lines around the shared settings.
+/// Returns the `cairn.env` of `host`, and the files that it names from elsewhere in the folder. `before` and
+/// `after` are the generated lines around the shared settings.
 pub(super) fn machine(
     folder: &Folder,
     host: &str,
@@ -58,7 +61,8 @@ pub(super) fn machine(
     let own = "\n".repeat(generated.matches('\n').count()) + own;
     let mut shared = corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?;
     let mine = corrected(&own_file, &own)?;
-    // Only a standby has generated lines `after` the shared ones. They have its own list of machines, so the shared `ETCD_JOIN` is removed.
+    // Only a standby has generated lines `after` the shared ones. They have its own list of machines, so the
+    // shared `ETCD_JOIN` is removed.
     for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
         shared.replace_range(one.span, "");
     }
@@ -120,7 +124,8 @@ pub(super) fn machine(
         }
         files.insert(file.to_owned(), bytes);
     }
-    // The server's parser opens backup keys and buckets. Those that only the machines can reach are replaced by local placeholders.
+    // The server's parser opens backup keys and buckets. Those that only the machines can reach are replaced
+    // by local placeholders.
     let mut local = variables.clone();
     if !value(&variables, BACKUP_KEY).is_empty() {
         let keys = if keys.is_empty() { shared_file.display().to_string() } else { keys.join(",") };

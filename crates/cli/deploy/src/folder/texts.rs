@@ -78,7 +78,8 @@ impl Shared {
         }
     }
 
-    /// Adds the variables for the revocation lists. A variable that the operator has set is kept, because the certificates on that list would otherwise be valid again.
+    /// Adds the variables for the revocation lists. A variable that the operator has set is kept, because the
+    /// certificates on that list would otherwise be valid again.
     pub(crate) fn add_lists(&mut self) {
         for (name, path) in LISTS {
             if !assignments(&self.0).iter().any(|one| one.name == name) {
@@ -95,7 +96,8 @@ impl Shared {
         let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", rest)) if !rest.is_empty());
         match backup::Objects::open(url, &tls::Client::default()) {
             Ok(objects) => objects.warnings().iter().for_each(|warning| eprintln!("warning: {warning}")),
-            // For a bucket this is only a warning, because access can depend on files and variables that only the members have.
+            // For a bucket this is only a warning, because access can depend on files and variables that only
+            // the members have.
             Err(error) if is_bucket => {
                 eprintln!(
                     "warning: --backup-url was accepted, but cannot be opened from this machine, so check \
@@ -108,7 +110,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Adapts the settings to Kubernetes: the API server compacts the history itself, and its caches need frequent progress notifications.
+    /// Adapts the settings to Kubernetes: the API server compacts the history itself, and its caches need
+    /// frequent progress notifications.
     pub(crate) fn suit_kubernetes(&mut self) {
         self.set("ETCD_AUTO_COMPACTION_RETENTION", "0");
         self.set("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s");
@@ -118,7 +121,8 @@ impl Shared {
 /// The lines of a machine's `cairn.env` before and after the shared ones.
 pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> [String; 2] {
     let listen = match host.parse() {
-        // A member at a loopback address listens only there, so that several such members can share a machine.
+        // A member at a loopback address listens only there, so that several such members can share a
+        // machine.
         Ok(IpAddr::V4(address)) if address.is_loopback() => host,
         Ok(IpAddr::V6(_)) => "[::]",
         _ => "0.0.0.0",
@@ -181,9 +185,11 @@ scrape_configs:
     )
 }
 
-/// Checks the value of `--runbook-url`, which becomes the beginning of the alerts' links. An empty value selects the default.
+/// Checks the value of `--runbook-url`, which becomes the beginning of the alerts' links. An empty value
+/// selects the default.
 pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
-    // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor follows it.
+    // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor
+    // follows it.
     let is_plain = given.chars().all(|c| c.is_ascii_graphic() && !"\"\\{}#".contains(c));
     let is_url = is_plain && given.contains("://");
     if !given.is_empty() && !is_url {

@@ -1,4 +1,5 @@
-//! The summary and the next steps that `cairn init` prints. The tests of the manual's guides execute the printed lines that begin with four spaces.
+//! The summary and the next steps that `cairn init` prints. The tests of the manual's guides execute the
+//! printed lines that begin with four spaces.
 
 use crate::folder::texts::{BACKUP_URL, STATE, apply_command, endpoints};
 use crate::folder::{Folder, KUBERNETES};
@@ -81,7 +82,8 @@ Give kube-apiserver these flags, and copy their files from {dir}/certs to a fold
         text
     }
 
-    /// The next steps after a change of an existing folder. `known` has the members and the standbys from before the change.
+    /// The next steps after a change of an existing folder. `known` has the members and the standbys from
+    /// before the change.
     pub(super) fn change(&self, known: &[Vec<String>; 2], has_renewed: bool) -> String {
         let dir = self.dir();
         let apply = apply_command(&self.folder.dir);

@@ -1,6 +1,9 @@
-//! A *feed* is one watch on the cluster, with a buffer of its latest events, which many clients' watchers share.
+//! A *feed* is one watch on the cluster, with a buffer of its latest events, which many clients' watchers
+//! share.
 //!
-//! Each of those watchers is a *reader* of the feed. Events are buffered in *pieces*, one for each response of the cluster. A reader has *drained* the feed once it has read all events. The feed notifies a reader through the mailbox of the reader's stream.
+//! Each of those watchers is a *reader* of the feed. Events are buffered in *pieces*, one for each response
+//! of the cluster. A reader has *drained* the feed once it has read all events. The feed notifies a reader
+//! through the mailbox of the reader's stream.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -34,7 +37,8 @@ const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// The time between two attempts to open a watch (etcd's figure).
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How long a watch of the cluster may wait for its readers. Then it is closed, and opened again when one of them reads.
+/// How long a watch of the cluster may wait for its readers. Then it is closed, and opened again when one of
+/// them reads.
 const READER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time between two requests for progress. etcd ignores them while the watch is behind.
@@ -68,7 +72,8 @@ struct State {
     position: i64,
     /// Progress is requested until `position` reaches this revision.
     wanted: i64,
-    /// The number of periodic progress notifications from the cluster, as opposed to responses to progress requests.
+    /// The number of periodic progress notifications from the cluster, as opposed to responses to progress
+    /// requests.
     notices: u64,
     /// Whether the cluster has ever created the watch.
     is_confirmed: bool,
@@ -76,7 +81,8 @@ struct State {
     readers: HashMap<u64, Reader>,
     next_reader: u64,
     drained: usize,
-    /// Whether the buffer is full, so that the cluster's watch is not read until a reader has drained the feed.
+    /// Whether the buffer is full, so that the cluster's watch is not read until a reader has drained the
+    /// feed.
     is_paused: bool,
 }
 
@@ -97,7 +103,8 @@ pub(super) enum End {
     Compacted(i64),
     /// The cluster refuses the watch. Clients have to open a new stream.
     Refused(Status),
-    /// The feed's user has lost the permission. Only the feed's watchers are canceled, with this reason, and their streams stay open.
+    /// The feed's user has lost the permission. Only the feed's watchers are canceled, with this reason, and
+    /// their streams stay open.
     Revoked(String),
 }
 
@@ -116,7 +123,8 @@ impl End {
         is_final.then(|| End::refused(status.message()))
     }
 
-    /// A refusal with the code `Unavailable`, after which clients open a new stream, with a new token and from their last revision.
+    /// A refusal with the code `Unavailable`, after which clients open a new stream, with a new token and
+    /// from their last revision.
     fn refused(message: &str) -> End {
         End::Refused(Status::unavailable(message))
     }
@@ -195,7 +203,8 @@ impl Feed {
         }
     }
 
-    /// If a reader can start at revision `next`, returns the feed's floor: the revision after which it has all events.
+    /// If a reader can start at revision `next`, returns the feed's floor: the revision after which it has
+    /// all events.
     pub(super) fn serves(&self, next: i64) -> Option<i64> {
         let state = self.state.lock();
         let is_near = next <= state.position + 1 || state.position >= state.wanted;
@@ -232,7 +241,8 @@ impl Feed {
         later.flat_map(|piece| piece.revisions(next)).take(most).count()
     }
 
-    /// Reads the events from revision `next` up to at most `to`. Revisions up to `batched` may be returned together, and later ones only one at a time.
+    /// Reads the events from revision `next` up to at most `to`. Revisions up to `batched` may be returned
+    /// together, and later ones only one at a time.
     pub(super) fn take(&self, reader: u64, next: i64, to: i64, batched: i64) -> Taken {
         let mut state = self.state.lock();
         if next <= state.floor {
@@ -277,7 +287,9 @@ impl Feed {
             self.make_room(true).await;
             let (request_sender, request_receiver) = mpsc::unbounded_channel();
             let position = self.state.lock().position;
-            // The cluster sends no progress to a watch whose start revision is in the future. So a feed that is up to date watches from the current revision (0). That may skip events of which this proxy did not know, which `read` detects.
+            // The cluster sends no progress to a watch whose start revision is in the future. So a feed that
+            // is up to date watches from the current revision (0). That may skip events of which this proxy
+            // did not know, which `read` detects.
             let from_now = position >= upstream.seen.revision();
             let start = if from_now { 0 } else { position + 1 };
             let _ = request_sender.send(RequestUnion::CreateRequest(self.kind.create(start)));
@@ -293,7 +305,8 @@ impl Feed {
             if let Some(end) = end {
                 return self.end(end);
             }
-            // Reopen without a delay if the cluster was ahead of a watch from the current revision. The next watch then starts right after `position`.
+            // Reopen without a delay if the cluster was ahead of a watch from the current revision. The next
+            // watch then starts right after `position`.
             if !(from_now && position < upstream.seen.revision()) {
                 sleep(RETRY).await;
             }
@@ -373,9 +386,9 @@ impl Feed {
         }
     }
 
-    /// Removes the oldest events if there are too many, once one reader has taken all. If no reader does, this waits, so that
-    /// the cluster is not read from. If all feeds together have too many bytes and `drop_unread` is set, events are removed although
-    /// readers have not taken them.
+    /// Removes the oldest events if there are too many, once one reader has taken all. If no reader does,
+    /// this waits, so that the cluster is not read from. If all feeds together have too many bytes and
+    /// `drop_unread` is set, events are removed although readers have not taken them.
     async fn make_room(&self, drop_unread: bool) {
         loop {
             {
@@ -443,7 +456,8 @@ fn progress(request_sender: &mpsc::UnboundedSender<RequestUnion>) {
 
 /// The end of a feed whose watch the cluster has canceled.
 fn canceled(response: &WatchResponse) -> End {
-    // "Permission denied" means a revocation only after the watch was created. At its creation, older versions of etcd give that reason for an expired token too, which a new stream replaces.
+    // "Permission denied" means a revocation only after the watch was created. At its creation, older
+    // versions of etcd give that reason for an expired token too, which a new stream replaces.
     let is_revoked =
         !response.created && response.cancel_reason.ends_with(api::Error::PermissionDenied.message());
     match response.compact_revision {

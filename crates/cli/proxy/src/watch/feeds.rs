@@ -1,6 +1,8 @@
 //! The registry of all feeds, which assigns each watcher to one.
 //!
-//! A *feed* is one watch on the cluster with a buffer of its latest events. Watchers of the same [`Kind`] (keys, filters and credentials) share a feed if it has their next revision. A feed's *floor* is the revision after which it has all events.
+//! A *feed* is one watch on the cluster with a buffer of its latest events. Watchers of the same [`Kind`]
+//! (keys, filters and credentials) share a feed if it has their next revision. A feed's *floor* is the
+//! revision after which it has all events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -94,7 +96,9 @@ impl Feeds {
         }
     }
 
-    /// Begins to check with the cluster that watchers of a kind may read their keys, which also updates the newest known revision. Concurrent checks of a kind share one request. The check fails if the permission is missing or the cluster does not respond.
+    /// Begins to check with the cluster that watchers of a kind may read their keys, which also updates the
+    /// newest known revision. Concurrent checks of a kind share one request. The check fails if the
+    /// permission is missing or the cluster does not respond.
     pub(super) fn check(self: &Arc<Feeds>, kind: &Arc<Kind>) -> Check {
         let begin = || {
             let feeds = Arc::clone(self);
@@ -104,7 +108,8 @@ impl Feeds {
                 feeds.checks.lock().remove(&kind);
                 result
             };
-            // The check runs as a task, so that it removes its entry even if no watcher waits for it any more.
+            // The check runs as a task, so that it removes its entry even if no watcher waits for it any
+            // more.
             let checking = tokio::spawn(checking);
             let given_up = |_| Err(Status::unavailable("the proxy is stopping"));
             checking.map(move |result| result.unwrap_or_else(given_up)).boxed().shared()
@@ -122,7 +127,8 @@ impl Feeds {
         };
         let before = self.upstream.seen.revision();
         if header_of(&read(true).await?).revision < before {
-            // Either the responding member is behind, or the cluster was restored from a backup. A linearizable read distinguishes the two.
+            // Either the responding member is behind, or the cluster was restored from a backup. A
+            // linearizable read distinguishes the two.
             if let Ok(response) = read(false).await {
                 self.upstream.seen.correct(&header_of(&response), before);
             }

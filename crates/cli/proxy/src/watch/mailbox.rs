@@ -1,4 +1,5 @@
-//! The queue through which the shared watches on the cluster (*feeds*) notify one client's stream of new events.
+//! The queue through which the shared watches on the cluster (*feeds*) notify one client's stream of new
+//! events.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;

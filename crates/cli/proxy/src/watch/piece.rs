@@ -1,4 +1,5 @@
-//! Watch events, encoded once and shared by all watchers. A [`Piece`] has the events of one response from the cluster, and a [`Part`] has those that one watcher is sent next.
+//! Watch events, encoded once and shared by all watchers. A [`Piece`] has the events of one response from the
+//! cluster, and a [`Part`] has those that one watcher is sent next.
 
 use api::etcdserverpb::{ResponseHeader, WatchResponse};
 use api::mvccpb::Event;
@@ -8,7 +9,8 @@ use prost::Message as _;
 /// The field `events` of a `WatchResponse`.
 const EVENTS: u32 = 11;
 
-/// For a watcher that accepts fragments, a response is split at this size: etcd's default request limit plus its allowance for gRPC's overhead.
+/// For a watcher that accepts fragments, a response is split at this size: etcd's default request limit plus
+/// its allowance for gRPC's overhead.
 const FRAGMENT: usize = (1536 << 10) + (512 << 10);
 
 /// The most bytes of a response that is joined from several pieces.

@@ -2,10 +2,12 @@
 //!
 //! Each watcher reads from a *feed*, a shared watch on the cluster with a buffer of its latest events.
 //!
-//! The stream is polled only while the connection has room for a response. So no requests are read from a client that does not read, and no events are kept for it here.
+//! The stream is polled only while the connection has room for a response. So no requests are read from a
+//! client that does not read, and no events are kept for it here.
 //!
-//! Several watchers are created at once, so that their requests to the cluster share system calls and round trips. They pass
-//! through two queues, `checking` and `opening`, so the responses keep the order of the requests.
+//! Several watchers are created at once, so that their requests to the cluster share system calls and round
+//! trips. They pass through two queues, `checking` and `opening`, so the responses keep the order of the
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -73,9 +75,11 @@ struct Client {
     checking: VecDeque<Checking>,
     /// Watchers that came before all of `checking`, or the reasons why they are refused.
     opening: VecDeque<Result<Opening, String>>,
-    /// A request other than a creation, which waits until both queues are empty. Further requests wait behind it.
+    /// A request other than a creation, which waits until both queues are empty. Further requests wait behind
+    /// it.
     postponed: Option<RequestUnion>,
-    /// The watchers by ID. `None` marks a watcher that a compaction has canceled: its ID stays in use until the client cancels it.
+    /// The watchers by ID. `None` marks a watcher that a compaction has canceled: its ID stays in use until
+    /// the client cancels it.
     watchers: BTreeMap<i64, Option<Watcher>>,
     next_id: i64,
     mailbox: Arc<Mailbox>,
@@ -98,7 +102,8 @@ struct Checking {
     check: Check,
 }
 
-/// A watcher whose feed is being opened. It starts after the revision of `header`, unless it has a start revision.
+/// A watcher whose feed is being opened. It starts after the revision of `header`, unless it has a start
+/// revision.
 struct Opening {
     id: i64,
     header: ResponseHeader,
@@ -114,11 +119,13 @@ struct Watcher {
     floor: i64,
     wants_notices: bool,
     may_split: bool,
-    /// The feed's count of progress notifications when this watcher last read it; `None` before its first read of this feed.
+    /// The feed's count of progress notifications when this watcher last read it; `None` before its first
+    /// read of this feed.
     notices: Option<u64>,
 }
 
-/// The state while a response to a progress request is prepared. Until that is sent, no watcher gets events after `revision`, because the client's revision would otherwise go back.
+/// The state while a response to a progress request is prepared. Until that is sent, no watcher gets events
+/// after `revision`, because the client's revision would otherwise go back.
 struct ProgressRound {
     revision: i64,
     /// Watchers that have not got all events up to the revision.
@@ -179,7 +186,8 @@ impl Client {
         }
         let Client { mailbox, checking, opening, requests, postponed, .. } = self;
         let is_free = postponed.is_none() && creating < MAX_CREATING;
-        // The result of an earlier watcher decides whether its id is taken, and whether its feed can be shared.
+        // The result of an earlier watcher decides whether its id is taken, and whether its feed can be
+        // shared.
         let next = checking.front_mut().filter(|next| {
             let depends = |earlier: &Opening| {
                 earlier.watcher.kind == next.kind
@@ -223,7 +231,8 @@ impl Client {
         Ok(())
     }
 
-    /// Handles a request that creates no watcher. A creation arrives here only with a negative start revision, and is refused.
+    /// Handles a request that creates no watcher. A creation arrives here only with a negative start
+    /// revision, and is refused.
     fn handle(&mut self, request: RequestUnion) {
         match request {
             RequestUnion::CreateRequest(_) => self.refuse(api::Error::Compacted.message()),
@@ -256,7 +265,8 @@ impl Client {
         Ok(Opening { id, header, watcher })
     }
 
-    /// Confirms a watcher if the cluster has created the watch of its feed, and otherwise passes the refusal on.
+    /// Confirms a watcher if the cluster has created the watch of its feed, and otherwise passes the refusal
+    /// on.
     fn confirm(
         &mut self,
         Opening { id, header, watcher }: Opening,
@@ -393,7 +403,9 @@ impl Client {
             }
             Taken::Nothing { position, notices } => {
                 watcher.next = watcher.next.max(position.min(to).saturating_add(1));
-                // Forward a new progress notification even if its revision is unchanged, since clients mistake silence for a dead connection. Skip it if later events were sent, since the client's revision would go back.
+                // Forward a new progress notification even if its revision is unchanged, since clients
+                // mistake silence for a dead connection. Skip it if later events were sent, since the
+                // client's revision would go back.
                 let is_new_notice = watcher.notices.is_some_and(|known| notices > known)
                     && position >= watcher.floor.max(watcher.next - 1);
                 watcher.notices = Some(notices);
@@ -441,13 +453,15 @@ impl Client {
             self.pending_progress = 0;
             return;
         }
-        // Request progress even from feeds that have reached the revision, since the cluster's response advances the next round.
+        // Request progress even from feeds that have reached the revision, since the cluster's response
+        // advances the next round.
         watchers().for_each(|(_, watcher)| watcher.subscription.feed.request_progress(revision));
         self.ready.extend(&behind);
         self.round = Some(ProgressRound { revision, behind, held: Vec::new() });
     }
 
-    /// Responds to a progress request once every watcher has been sent all events up to the round's revision. Returns whether it has responded.
+    /// Responds to a progress request once every watcher has been sent all events up to the round's revision.
+    /// Returns whether it has responded.
     fn end_round(&mut self) -> bool {
         let Some(round) = self.round.take_if(|round| round.behind.is_empty()) else { return false };
         self.pending_progress -= 1;

@@ -45,7 +45,8 @@ fn respond(message: &WatchResponse, stays_open: bool) -> http::Response<Body> {
     http::Response::new(Body::new(StreamBody::new(frames.map(Ok::<_, Status>))))
 }
 
-/// The responses of a proxy to the creation of a watcher for each key, if its member reacts to watches in this order.
+/// The responses of a proxy to the creation of a watcher for each key, if its member reacts to watches in
+/// this order.
 async fn watch(keys: &[&'static str], reactions: Vec<Reaction>) -> MessageStream {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoints = vec![listener.local_addr().unwrap().to_string()];

@@ -74,7 +74,8 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
     }))
 }
 
-/// Whether an ignored variable or key is probably a misspelling of `backup-key-file`. A start script's own variables, such as `ETCD_BACKUP_DIR` and `ETCD_BACKUP_KEEP`, do not count.
+/// Whether an ignored variable or key is probably a misspelling of `backup-key-file`. A start script's own
+/// variables, such as `ETCD_BACKUP_DIR` and `ETCD_BACKUP_KEEP`, do not count.
 pub(super) fn is_meant_as_key_file(setting: &str) -> bool {
     let letters = setting.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "");
     let name = letters.strip_prefix("etcd").or(letters.strip_prefix("cairn")).unwrap_or(&letters);
@@ -83,7 +84,8 @@ pub(super) fn is_meant_as_key_file(setting: &str) -> bool {
         || strsim::damerau_levenshtein(&name, "backupkeyfile") <= 2
 }
 
-/// Refuses a `--restore-if-empty` that could not work. It does so at every start, and not only once the disks are lost.
+/// Refuses a `--restore-if-empty` that could not work. It does so at every start, and not only once the disks
+/// are lost.
 pub(super) fn check_restore(
     member: &server::Config,
     initial_cluster: &str,
@@ -106,7 +108,8 @@ pub(super) fn check_restore(
     }
 }
 
-/// The effective `--backup-log-bytes`. Operators size the disk by the quota, so the default is lowered to the quota, but not below three WAL segments.
+/// The effective `--backup-log-bytes`. Operators size the disk by the quota, so the default is lowered to the
+/// quota, but not below three WAL segments.
 fn log_bytes(given: &Given) -> u64 {
     let bytes = given.unsigned("backup-log-bytes");
     let quota = i64::try_from(given.number("quota-backend-bytes")).unwrap_or(i64::MAX);

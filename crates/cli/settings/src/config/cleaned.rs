@@ -1,6 +1,9 @@
-//! Removes the characters that editors, shells and tools leave around settings: a byte-order mark before the first variable of a file, a carriage return or spaces at the end of a line, and quotes that no shell has removed.
+//! Removes the characters that editors, shells and tools leave around settings: a byte-order mark before the
+//! first variable of a file, a carriage return or spaces at the end of a line, and quotes that no shell has
+//! removed.
 //!
-//! A value is left unchanged if a file with exactly that name exists, since an earlier start may have created the file.
+//! A value is left unchanged if a file with exactly that name exists, since an earlier start may have created
+//! the file.
 
 use std::path::Path;
 
@@ -111,7 +114,8 @@ mod tests {
         }
     }
 
-    /// A script of Windows ends each line with a carriage return, which the shell takes for a part of the last word.
+    /// A script of Windows ends each line with a carriage return, which the shell takes for a part of the
+    /// last word.
     #[test]
     fn line_endings_and_quotes_are_removed_from_arguments() {
         let line = ["cairn", "--name", "a\r", "--data-dir=\"x\"", "--wal-dir=old\r", "--pre-vote\r"];

@@ -37,7 +37,8 @@ pub enum ClusterError {
 }
 
 impl Config {
-    /// Parses `initial_cluster` and checks that this member can bootstrap or join that cluster. May resolve host names.
+    /// Parses `initial_cluster` and checks that this member can bootstrap or join that cluster. May resolve
+    /// host names.
     ///
     /// # Errors
     /// etcd's message for what is wrong.
@@ -118,7 +119,8 @@ fn check_advertised(name: &str, advertised: &[Url], urls: &[Url]) -> Result<(), 
     }
 }
 
-/// The URLs with their hosts resolved, sorted. As in etcd, `localhost` is not resolved and does not equal 127.0.0.1. A name that does not resolve is kept as it is.
+/// The URLs with their hosts resolved, sorted. As in etcd, `localhost` is not resolved and does not equal
+/// 127.0.0.1. A name that does not resolve is kept as it is.
 fn resolved(urls: &[Url]) -> Vec<String> {
     let resolve = |url: &Url| {
         let named = url.host != "localhost" && matches!(url.scheme, Scheme::Http | Scheme::Https);

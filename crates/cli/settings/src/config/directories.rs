@@ -1,8 +1,12 @@
-//! Finds the data directory and the WAL directory that the settings mean, for the server and for the commands that work on its files.
+//! Finds the data directory and the WAL directory that the settings mean, for the server and for the commands
+//! that work on its files.
 //!
-//! etcd reads quotes and `~` literally, and Cairn does not, so the same text can mean several places. The files on disk decide: the place that has a member is used, and two such places are an error. A start uses an empty directory only if no place has a member.
+//! etcd reads quotes and `~` literally, and Cairn does not, so the same text can mean several places. The
+//! files on disk decide: the place that has a member is used, and two such places are an error. A start uses
+//! an empty directory only if no place has a member.
 //!
-//! A first start *marks* a member that it creates in the place that its settings name. A marked member is found only by this release's reading of the settings, and never by etcd's reading of other settings.
+//! A first start *marks* a member that it creates in the place that its settings name. A marked member is
+//! found only by this release's reading of the settings, and never by etcd's reading of other settings.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -38,7 +42,8 @@ pub enum DirectoriesError {
 }
 
 impl Directories {
-    /// The directories exactly as the flags spell them. Empty values select the defaults. Bytes that are not UTF-8 are encoded as in [`go_compat::text`].
+    /// The directories exactly as the flags spell them. Empty values select the defaults. Bytes that are not
+    /// UTF-8 are encoded as in [`go_compat::text`].
     pub(super) fn written(data: &str, wal: &str, name: &str) -> Self {
         let path = |text: &str| PathBuf::from(OsStr::from_bytes(&go_compat::text::bytes(text)));
         Directories {
@@ -53,10 +58,12 @@ impl Directories {
         Self::written(&data, &given.text("wal-dir"), &given.text("name"))
     }
 
-    /// The directories that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on this machine.
+    /// The directories that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on
+    /// this machine.
     ///
     /// # Errors
-    /// Two places have a member, the member is in a place that an early release has chosen by mistake, or a path begins with `~` and `HOME` is not set.
+    /// Two places have a member, the member is in a place that an early release has chosen by mistake, or a
+    /// path begins with `~` and `HOME` is not set.
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, DirectoriesError> {
         let home = std::env::var("HOME").ok();
         let image = places::has_default_home().then_some(data.is_empty());
@@ -84,7 +91,9 @@ impl Directories {
         )
     }
 
-    /// A warning if this place is empty, but there is a member in `NAME.etcd`, either inside the data directory or in the working directory. An operator may have just corrected settings that an early release misread. It is not an error, since that member may be unrelated.
+    /// A warning if this place is empty, but there is a member in `NAME.etcd`, either inside the data
+    /// directory or in the working directory. An operator may have just corrected settings that an early
+    /// release misread. It is not an error, since that member may be unrelated.
     pub(super) fn nearby_member_warning(&self, name: &str, system: &System) -> Option<String> {
         let default = Self::written("", "", name);
         let near = [default.map(|path| self.data.join(path)), default];
@@ -109,13 +118,16 @@ pub(super) struct Places {
     pub chosen: Directories,
     /// The warning to log if `chosen` is not the place that the settings name.
     pub advice: Option<String>,
-    /// The places that early releases would have used by mistake. [`misread::check`] refuses the start if one has the member.
+    /// The places that early releases would have used by mistake. [`misread::check`] refuses the start if one
+    /// has the member.
     pub misread: Vec<(Directories, Misreading)>,
 }
 
 /// Chooses among all meanings of the settings.
 ///
-/// `written` has this release's readings of the settings, the preferred one first. `uncleaned` is etcd's reading, which keeps quotes and spaces. `image` is set in a container, and is true if Bitnami's image would ignore the data directory.
+/// `written` has this release's readings of the settings, the preferred one first. `uncleaned` is etcd's
+/// reading, which keeps quotes and spaces. `image` is set in a container, and is true if Bitnami's image
+/// would ignore the data directory.
 pub(super) fn resolve(
     written: &[Directories],
     uncleaned: Option<Directories>,
@@ -182,14 +194,16 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     Ok(Some(*at))
 }
 
-/// The positions of the places with the strongest evidence of a member. The result is empty if no place has any.
+/// The positions of the places with the strongest evidence of a member. The result is empty if no place has
+/// any.
 pub(super) fn occupied(places: &[Directories], system: &System) -> Vec<usize> {
     let all = Vec::from_iter(places.iter().map(|place| system.contents(place).presence()));
     let highest = all.iter().copied().max().unwrap_or(Presence::None);
     Vec::from_iter((0..all.len()).filter(|at| all[*at] == highest && highest != Presence::None))
 }
 
-/// Removes `name/..` from the text of a path, as Go does. The kernel would instead follow `name` first if it is a symbolic link.
+/// Removes `name/..` from the text of a path, as Go does. The kernel would instead follow `name` first if it
+/// is a symbolic link.
 fn without_parents(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for component in path.components() {

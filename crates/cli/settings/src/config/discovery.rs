@@ -63,8 +63,8 @@ impl Discovery {
         Ok(Discovery { srv, srv_name: given.text("discovery-srv-name"), service })
     }
 
-    /// True if `--initial-cluster` keeps its default. As in etcd, `--discovery-srv-name` without `--discovery-srv`
-    /// clears it on the command line.
+    /// True if `--initial-cluster` keeps its default. As in etcd, `--discovery-srv-name` without
+    /// `--discovery-srv` clears it on the command line.
     pub(crate) fn keeps_default_cluster(&self, given: &Given, source: Source) -> bool {
         let is_open = source == Source::CommandLine && !given.has("initial-cluster");
         let suffix_alone = is_open && !self.srv_name.is_empty();

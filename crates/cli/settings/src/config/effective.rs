@@ -1,4 +1,5 @@
-//! Computes the effective value of each flag: 0 may mean the default, a minimum may apply, and one flag may change the defaults of others.
+//! Computes the effective value of each flag: 0 may mean the default, a minimum may apply, and one flag may
+//! change the defaults of others.
 
 use std::time::Duration;
 
@@ -166,8 +167,8 @@ fn never_zero(given: &Given, name: &'static str) -> Result<(), Invalid> {
     }
 }
 
-/// Derives defaults from other settings. A member that listens at 0.0.0.0 advertises the address of its machine. A
-/// member with a name has that name in the default of `--initial-cluster`.
+/// Derives defaults from other settings. A member that listens at 0.0.0.0 advertises the address of its
+/// machine. A member with a name has that name in the default of `--initial-cluster`.
 fn addresses(
     effective: &mut Given,
     system: &System,
@@ -198,7 +199,8 @@ fn addresses(
             Note::new(Level::Info, "detected default host for advertise").text("host", &host.to_string()),
         );
     }
-    // Prefer this machine's own entry in --join, since certificates and other machines use that name. A member could also learn the entry from the others, but a replica cannot.
+    // Prefer this machine's own entry in --join, since certificates and other machines use that name. A
+    // member could also learn the entry from the others, but a replica cannot.
     if let Some((port, scheme)) = peer {
         let is_own = |url: &&Url| (url.port, url.scheme) == (port, scheme) && (system.is_own_host)(&url.host);
         if let [own] = join.addresses.iter().filter(is_own).collect::<Vec<_>>()[..] {
@@ -216,7 +218,8 @@ fn addresses(
         effective.put("initial-advertise-peer-urls", Value::Urls(vec![url]));
     }
     if join.is_on() && host.is_none() {
-        // No address was detected. A new member refuses to start instead of advertising localhost, and its service manager retries.
+        // No address was detected. A new member refuses to start instead of advertising localhost, and its
+        // service manager retries.
         let is_listed = || members.iter().any(|member| (system.is_own_host)(member));
         // The cluster already has the addresses of an existing member, even of one that is being repaired.
         let is_new = system.contents(&Directories::given(effective)).is_vacant();
@@ -252,7 +255,9 @@ fn addresses(
     Ok(())
 }
 
-/// Reads the auto-compaction flags. A whole number is in hours, or in revisions if the mode is `revision`. Anything else is a duration. As in etcd, the mode `revision` treats a duration's nanoseconds as a number of revisions.
+/// Reads the auto-compaction flags. A whole number is in hours, or in revisions if the mode is `revision`.
+/// Anything else is a duration. As in etcd, the mode `revision` treats a duration's nanoseconds as a number
+/// of revisions.
 ///
 /// # Errors
 /// etcd's message for an unknown mode or an invalid retention.

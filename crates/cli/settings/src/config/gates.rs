@@ -1,14 +1,14 @@
 //! etcd's feature gates, and Cairn's own.
 //!
-//! Cairn accepts all of them, so that it starts with etcd's command lines. Many concern internals of etcd or describe
-//! what Cairn always does, and have no effect.
+//! Cairn accepts all of them, so that it starts with etcd's command lines. Many concern internals of etcd or
+//! describe what Cairn always does, and have no effect.
 
 use server::Feature;
 
 use crate::flags::number;
 
-/// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for `CompactHashCheck`,
-/// which costs next to nothing here.
+/// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for
+/// `CompactHashCheck`, which costs next to nothing here.
 const GATES: [(&str, &str, bool); 15] = [
     ("AllAlpha", ALPHA, false),
     ("AllBeta", BETA, false),

@@ -1,6 +1,9 @@
 //! Lets Cairn's container image replace etcd's or Bitnami's image without other changes.
 //!
-//! Each image has implicit settings, which are lost when only the image's name is replaced. One is its working directory. Bitnami's image also has a start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same settings, or refuses to start. Nothing here applies outside of Cairn's image.
+//! Each image has implicit settings, which are lost when only the image's name is replaced. One is its
+//! working directory. Bitnami's image also has a start script that supplies the data directory, the client
+//! URLs and root's password. Cairn supplies the same settings, or refuses to start. Nothing here applies
+//! outside of Cairn's image.
 
 pub mod places;
 
@@ -180,8 +183,8 @@ mod tests {
     use crate::config::Config;
     use crate::config::load::{LoadOutcome, Loaded, load};
 
-    /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. A path that ends in `member` has the
-    /// files of a member. Returns the log too.
+    /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. A path that ends in
+    /// `member` has the files of a member. Returns the log too.
     fn start(words: &str) -> (Option<Box<Config>>, String) {
         let marked = |mark: char| words.split(' ').filter_map(move |word| word.strip_prefix(mark));
         let (env, args): (Vec<&str>, Vec<&str>) = words

@@ -1,4 +1,5 @@
-//! Lists the effective flags for `cairn settings`, which compares them across members. Values with the same meaning get the same spelling, and secrets are hidden.
+//! Lists the effective flags for `cairn settings`, which compares them across members. Values with the same
+//! meaning get the same spelling, and secrets are hidden.
 
 use api::cairnpb::setting::Comparison;
 use api::cairnpb::{Setting, SettingValue};
@@ -9,7 +10,8 @@ use super::effective::DEFAULT_QUOTA;
 use super::{gates, url};
 use crate::flags::{FILE_ONLY, FLAGS, Flag, Given, Status, Value};
 
-/// The flags that normally differ between the members and replicas of a healthy cluster, apart from URLs: names, paths, roles, and what only a first start reads. They are not compared.
+/// The flags that normally differ between the members and replicas of a healthy cluster, apart from URLs:
+/// names, paths, roles, and what only a first start reads. They are not compared.
 const PER_PROCESS: [&str; 14] = [
     "name",
     "data-dir",
@@ -30,7 +32,8 @@ const PER_PROCESS: [&str; 14] = [
 /// The options of `--auth-token` that name no key.
 const PUBLIC_TOKEN_OPTIONS: [&str; 2] = ["sign-method=", "ttl="];
 
-/// Every flag that has an effect, by name. `effective` is the result of [`super::effective::effective_values`].
+/// Every flag that has an effect, by name. `effective` is the result of
+/// [`super::effective::effective_values`].
 pub(super) fn of(effective: &Given, auto_compaction: AutoCompaction) -> FlagValues {
     let has_effect =
         |flag: &&Flag| matches!(flag.status, Status::Active) && !["help", "version"].contains(&flag.name);

@@ -93,7 +93,9 @@ impl Join {
         }
     }
 
-    /// The addresses whose port is uncertain: they were written without one, and this machine does not use the default port. The operator may have meant this machine's port, and the default port may belong to another cluster on the same hosts.
+    /// The addresses whose port is uncertain: they were written without one, and this machine does not use
+    /// the default port. The operator may have meant this machine's port, and the default port may belong to
+    /// another cluster on the same hosts.
     pub fn guessed(&self, listened: &[Url], advertised: &[Url]) -> &[Url] {
         let has_default = |urls: &[Url]| urls.iter().any(|url| url.port == PEER_PORT);
         if has_default(listened) && has_default(advertised) { &[] } else { &self.without_port }

@@ -1,4 +1,5 @@
-//! Turns the command line, the environment and the file into a configuration, or into a message and an exit code.
+//! Turns the command line, the environment and the file into a configuration, or into a message and an exit
+//! code.
 
 use std::io;
 use std::net::IpAddr;
@@ -27,7 +28,8 @@ pub struct System<'a> {
     pub exists: &'a dyn Fn(&Path) -> bool,
     /// Lists a data directory.
     pub listing: &'a dyn Fn(&DataDir) -> Result<Listing, datadir::Error>,
-    /// The address of this machine as others see it, if it has one. The hosts are those of the cluster's members.
+    /// The address of this machine as others see it, if it has one. The hosts are those of the cluster's
+    /// members.
     pub default_host: &'a dyn Fn(&[&str]) -> Option<IpAddr>,
     /// True if this host name or address is one of this machine.
     pub is_own_host: &'a dyn Fn(&str) -> bool,
@@ -54,7 +56,9 @@ impl System<'_> {
         ..System::EMPTY
     };
 
-    /// What a place contains. If its `member` directory cannot be read, it counts as a member that is being replaced. A start therefore chooses that place unless another one has a member, and then reports the error.
+    /// What a place contains. If its `member` directory cannot be read, it counts as a member that is being
+    /// replaced. A start therefore chooses that place unless another one has a member, and then reports the
+    /// error.
     pub(super) fn contents(&self, place: &Directories) -> Contents {
         let dir = place.files();
         let unreadable =
@@ -176,7 +180,8 @@ fn configure(
     Ok((config, starting))
 }
 
-/// Reads `CAIRN_ROOT_PASSWORD`, which must be in effect before any client is served. The value is not cleaned, so that it matches what a client with the same variable sends.
+/// Reads `CAIRN_ROOT_PASSWORD`, which must be in effect before any client is served. The value is not
+/// cleaned, so that it matches what a client with the same variable sends.
 fn required_password(env: &[(String, String)]) -> Result<Option<RootPassword>, Invalid> {
     const VARIABLE: &str = "CAIRN_ROOT_PASSWORD";
     let setup = PasswordSetup { is_required: true, ..PasswordSetup::default() };

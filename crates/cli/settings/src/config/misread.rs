@@ -1,6 +1,8 @@
-//! Refuses a start if the member's data are in a place that Cairn 0.5.0 and earlier chose by misreading the settings.
+//! Refuses a start if the member's data are in a place that Cairn 0.5.0 and earlier chose by misreading the
+//! settings.
 //!
-//! This release never starts a member from such a place. Without the refusal, the same settings would start an empty member, or the outdated one that etcd has left.
+//! This release never starts a member from such a place. Without the refusal, the same settings would start
+//! an empty member, or the outdated one that etcd has left.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf, absolute};
@@ -13,16 +15,19 @@ use super::load::System;
 pub(super) enum Misreading {
     /// Those releases followed a symbolic link before `..`, and replaced bytes that are not UTF-8.
     Path,
-    /// Those releases mistook a first argument that ends in `/etcd` or `/cairn` for the name of the program, and dropped it.
+    /// Those releases mistook a first argument that ends in `/etcd` or `/cairn` for the name of the program,
+    /// and dropped it.
     FirstArgument {
         /// The argument without its value.
         name: String,
-        /// Whether the misreading made a container's command look like `etcd`, so that `ETCD_ROOT_PASSWORD` had no effect.
+        /// Whether the misreading made a container's command look like `etcd`, so that `ETCD_ROOT_PASSWORD`
+        /// had no effect.
         has_hidden_password: bool,
     },
 }
 
-/// Checks that no `misread` place has the member. `named` is the place that the settings really name, or `None` if they are invalid.
+/// Checks that no `misread` place has the member. `named` is the place that the settings really name, or
+/// `None` if they are invalid.
 ///
 /// # Errors
 /// One of the `misread` places has the member, or a second one. The message has the flags that open it.

@@ -1,7 +1,8 @@
 //! Collects the values of flags from their sources, and finds the directories that they name.
 //!
-//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file and [`PROTECTIONS`] count.
-//! Otherwise flags override `ETCD_*` variables, and a variable whose flag is also given is an error.
+//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file and
+//! [`PROTECTIONS`] count. Otherwise flags override `ETCD_*` variables, and a variable whose flag is also
+//! given is an error.
 
 use std::path::Path;
 
@@ -17,10 +18,12 @@ use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::{Level, Note};
 
-/// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
+/// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member
+/// then.
 const WRONG_FLAG: u8 = 2;
 
-/// Cairn's flags that still apply when a configuration file is used. Ignoring one would upload unencrypted backups, leave the peer port unprotected, or convert etcd's data.
+/// Cairn's flags that still apply when a configuration file is used. Ignoring one would upload unencrypted
+/// backups, leave the peer port unprotected, or convert etcd's data.
 const PROTECTIONS: [&str; 3] = ["backup-key-file", secret::FILE, "no-takeover"];
 
 /// The settings of a start, before they are checked.
@@ -69,7 +72,8 @@ impl<'a> Reading<'a> {
         let reading = Self::of(line, env, system, notes);
         let (named, mut places) = match &reading {
             Ok(reading) => (Some(&reading.directories), reading.misread.clone()),
-            // A first argument that early releases dropped can cause these errors. The check still runs, since the obvious remedy could start an empty member.
+            // A first argument that early releases dropped can cause these errors. The check still runs,
+            // since the obvious remedy could start an empty member.
             Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => (None, Vec::new()),
             Err(Refusal::Stop(_) | Refusal::Flags(_)) => return reading,
         };
@@ -110,7 +114,8 @@ impl<'a> Reading<'a> {
                 (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
             Some(Directories::given(&sources?.ok()?.0))
         };
-        // Two other readings can lead to other directories. An earlier start may have cleaned a value that is now kept because a file with that name exists. And etcd cleans nothing.
+        // Two other readings can lead to other directories. An earlier start may have cleaned a value that is
+        // now kept because a file with that name exists. And etcd cleans nothing.
         all.extend(read(clean(&System::EMPTY, &mut Vec::new())));
         let uncleaned = read((line.words.clone(), env));
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
@@ -192,7 +197,8 @@ fn stray_message(stray: &str) -> String {
     }
 }
 
-/// Adds the [`PROTECTIONS`] that a configuration file lacks, and warns of the other flags and variables beside it.
+/// Adds the [`PROTECTIONS`] that a configuration file lacks, and warns of the other flags and variables
+/// beside it.
 fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], notes: &mut Vec<Note>) -> Given {
     let value_of = |variable: &str| env.iter().find(|(name, value)| name == variable && !value.is_empty());
     let mut used = vec!["config-file"];
@@ -206,7 +212,8 @@ fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], not
             used.push(flag.name);
         }
     }
-    // `ETCD_BACKUP_KEY_FILE` applies even with a configuration file, so a misspelling of it must be detected here too.
+    // `ETCD_BACKUP_KEY_FILE` applies even with a configuration file, so a misspelling of it must be detected
+    // here too.
     let key_variable = flags::variable("backup-key-file");
     let is_near_miss = |name: &str| name != key_variable && backups::is_meant_as_key_file(name);
     let variables = env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCD_"));
@@ -222,7 +229,8 @@ fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], not
     file
 }
 
-/// The environment without two variables that set no flag: the cluster secret, and `ETCD_VERSION`. Some images set the latter for their own use, and it would be mistaken for `--version`.
+/// The environment without two variables that set no flag: the cluster secret, and `ETCD_VERSION`. Some
+/// images set the latter for their own use, and it would be mistaken for `--version`.
 fn flag_variables(env: &[(String, String)], notes: &mut Vec<Note>) -> Vec<(String, String)> {
     let is_version = |(name, value): &&(String, String)| name == "ETCD_VERSION" && !value.is_empty();
     if let Some((name, value)) = env.iter().find(is_version) {

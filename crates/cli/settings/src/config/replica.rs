@@ -13,7 +13,8 @@ const SHORTEST_LAG: Duration = Duration::from_millis(100);
 /// The peer URLs of the sources; empty without `--replica-of`.
 ///
 /// # Errors
-/// An address is invalid, the only source is this replica itself, or another flag conflicts with `--replica-of`.
+/// An address is invalid, the only source is this replica itself, or another flag conflicts with
+/// `--replica-of`.
 pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
     if given.duration("replica-max-lag")? < SHORTEST_LAG {
         return Err(Invalid::new(["replica-max-lag"], "--replica-max-lag must be at least 100ms"));
@@ -26,7 +27,8 @@ pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
             urls.map_err(|message| Invalid::new(["replica-of"], format!("--replica-of: {message}")))?,
         );
     }
-    // The replica's own URLs are dropped, so that several replicas can share one list. The default advertised URL counts as its own only if it listens there.
+    // The replica's own URLs are dropped, so that several replicas can share one list. The default advertised
+    // URL counts as its own only if it listens there.
     let own = [given.urls("initial-advertise-peer-urls"), given.urls("listen-peer-urls")];
     let is_default = |url: &Url| !given.has("initial-advertise-peer-urls") && !own[1].contains(url);
     sources.retain(|url| !own.iter().any(|own| own.contains(url)) || is_default(url));

@@ -1,5 +1,5 @@
-//! The secret that the members of a cluster share. It comes from a variable or a file, never from the command line, which
-//! all users of a machine can read.
+//! The secret that the members of a cluster share. It comes from a variable or a file, never from the command
+//! line, which all users of a machine can read.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -13,7 +13,8 @@ use crate::flags::Given;
 use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
-/// The variable with the secret itself. It applies even with `--config-file`, which has no key for the secret.
+/// The variable with the secret itself. It applies even with `--config-file`, which has no key for the
+/// secret.
 pub const VARIABLE: &str = "ETCD_CLUSTER_SECRET";
 
 /// The name under which an [`Invalid`] reports the variable, which has no flag.
@@ -25,7 +26,8 @@ pub const FILE: &str = "cluster-secret-file";
 /// Reads the secret, if there is one.
 ///
 /// # Errors
-/// Both the variable and the flag are set, the file cannot be read, or the secret is invalid. No message contains the secret.
+/// Both the variable and the flag are set, the file cannot be read, or the secret is invalid. No message
+/// contains the secret.
 pub fn read(
     given: &Given,
     env: &[(String, String)],

@@ -17,8 +17,8 @@ pub struct Security {
     pub auto_client: bool,
     /// `--peer-auto-tls`: create a self-signed certificate for peers if none is given.
     pub auto_peer: bool,
-    /// True if a client of `--listen-metrics-urls` must connect from an address in its certificate. Only a configuration file can
-    /// disable it (`client-transport-security.skip-client-san-verification`).
+    /// True if a client of `--listen-metrics-urls` must connect from an address in its certificate. Only a
+    /// configuration file can disable it (`client-transport-security.skip-client-san-verification`).
     pub check_metrics_addresses: bool,
     /// `--self-signed-cert-validity`, in years.
     pub validity: u64,

@@ -1,6 +1,9 @@
-//! Ignores variables and configuration keys that have the name of one of Cairn's own flags only by coincidence.
+//! Ignores variables and configuration keys that have the name of one of Cairn's own flags only by
+//! coincidence.
 //!
-//! etcd ignores those names, so start scripts use variables such as `ETCD_CLUSTER_SIZE` for their own purposes. If such a setting could have no effect in Cairn, it is dropped with a warning instead of preventing the start. On the command line it is still an error, as it is in etcd.
+//! etcd ignores those names, so start scripts use variables such as `ETCD_CLUSTER_SIZE` for their own
+//! purposes. If such a setting could have no effect in Cairn, it is dropped with a warning instead of
+//! preventing the start. On the command line it is still an error, as it is in etcd.
 
 use crate::flags::{self, FLAGS, Given, Value};
 use crate::note::{Ignored, Level, Note};

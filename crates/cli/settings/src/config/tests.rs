@@ -1,8 +1,9 @@
 //! Runs the scripts in `tests/golden/config*.txt`.
 //!
-//! A line `cairn …` is the command line, split at blanks, with `''` for an empty argument. Lines `NAME=value` before
-//! it are environment variables, and the lines after it are the file `c.yml`. The output is what was printed and
-//! logged (`level message fields`), then the exit code, or each setting that differs from its default.
+//! A line `cairn …` is the command line, split at blanks, with `''` for an empty argument. Lines `NAME=value`
+//! before it are environment variables, and the lines after it are the file `c.yml`. The output is what was
+//! printed and logged (`level message fields`), then the exit code, or each setting that differs from its
+//! default.
 #![allow(clippy::unwrap_used)]
 
 use std::io;

@@ -1,6 +1,7 @@
 //! URLs in etcd's flags: a scheme, a host and a port, without a path.
 //!
-//! A general URL library would drop default ports and add a path, while etcd compares and advertises URLs as written.
+//! A general URL library would drop default ports and add a path, while etcd compares and advertises URLs as
+//! written.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -128,8 +129,8 @@ impl Url {
         self.port != 0 || matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
 
-    /// The address to listen at. `localhost` is 127.0.0.1. None for other host names, whose addresses may change, and
-    /// for Unix sockets.
+    /// The address to listen at. `localhost` is 127.0.0.1. None for other host names, whose addresses may
+    /// change, and for Unix sockets.
     pub fn socket_addr(&self) -> Option<SocketAddr> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
             return None;
@@ -184,8 +185,9 @@ impl fmt::Display for Url {
     }
 }
 
-/// Parses an entry of `--cors`: a URL of etcd's flags, or an origin as a browser sends it, which has any scheme
-/// and may lack the port. Pages without an origin of their own send `null`, and some files send `file://`.
+/// Parses an entry of `--cors`: a URL of etcd's flags, or an origin as a browser sends it, which has any
+/// scheme and may lack the port. Pages without an origin of their own send `null`, and some files send
+/// `file://`.
 ///
 /// # Errors
 /// The text is not an origin that a browser could send.

@@ -1,6 +1,9 @@
 //! Reads `--config-file`: a YAML mapping of flags, some of them in sections.
 //!
-//! A file that etcd accepts has the same meaning here, or else the error names its line (`tree.rs`). Values that etcd rejects are accepted if their meaning is clear (`value.rs`). Keys are case-insensitive, and a key without a value counts as absent. An unknown key causes only a warning, since etcd ignores it. In the sections for certificates and passwords it is an error, since access would not be restricted as intended.
+//! A file that etcd accepts has the same meaning here, or else the error names its line (`tree.rs`). Values
+//! that etcd rejects are accepted if their meaning is clear (`value.rs`). Keys are case-insensitive, and a
+//! key without a value counts as absent. An unknown key causes only a warning, since etcd ignores it. In the
+//! sections for certificates and passwords it is an error, since access would not be restricted as intended.
 
 mod text;
 mod tree;
@@ -79,7 +82,8 @@ const LATER_DOCUMENTS_IGNORED: &str =
 /// Parses the file. `path` is for messages.
 ///
 /// # Errors
-/// The file is not valid YAML, a value is invalid, or a key in a section for certificates or passwords is unknown.
+/// The file is not valid YAML, a value is invalid, or a key in a section for certificates or passwords is
+/// unknown.
 pub(crate) fn read(path: &str, bytes: &[u8], notes: &mut Vec<Note>) -> Result<Given, String> {
     let in_file = |(line, message)| format!("{path}, line {line}: {message}");
     let text = text::decode(bytes).map_err(in_file)?;
@@ -137,7 +141,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Handles a syntax error. If it lies after the first document, which is all that etcd parses, this only warns and stops reading. Otherwise it returns the error.
+    /// Handles a syntax error. If it lies after the first document, which is all that etcd parses, this only
+    /// warns and stops reading. Otherwise it returns the error.
     fn unparsed<T>(&mut self, text: &str, first: &Node, fault: Fault) -> Result<Option<T>, Fault> {
         let is_end = |line: &str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
         let mut rest = (1..).zip(text.lines()).skip_while(|(at, line)| *at <= first.line || !is_end(line));
@@ -236,8 +241,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Warns of an unknown key outside of the sections for certificates. A misspelled name of such a section is an
-    /// error.
+    /// Warns of an unknown key outside of the sections for certificates. A misspelled name of such a section
+    /// is an error.
     fn unknown(&mut self, path: &str, entry: &Entry) -> Result<(), String> {
         if let Some(section) = nearest(path, SECURE) {
             return Err(format!("no such section; did you mean {section}?"));

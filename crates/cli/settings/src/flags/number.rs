@@ -5,8 +5,8 @@ const SYNTAX: &str = "parse error";
 /// etcd's message for a number that is too large or too small.
 const RANGE: &str = "value out of range";
 
-/// Parses an integer: an optional sign, if `min` is negative, then decimal digits, or digits after `0x`, `0o`, `0b`
-/// or `0`. Digits may be separated by underscores.
+/// Parses an integer: an optional sign, if `min` is negative, then decimal digits, or digits after `0x`,
+/// `0o`, `0b` or `0`. Digits may be separated by underscores.
 ///
 /// # Errors
 /// etcd's message if `text` is not an integer or not in `min..=max`.

@@ -26,8 +26,8 @@ pub(crate) enum Parsed {
     Flags { given: Given, stray: Option<String> },
 }
 
-/// Parses the arguments, without the program's name. Adds warnings about flags that etcd has renamed or removed to
-/// `notes`.
+/// Parses the arguments, without the program's name. Adds warnings about flags that etcd has renamed or
+/// removed to `notes`.
 ///
 /// # Errors
 /// etcd's message for invalid flags.
@@ -118,7 +118,8 @@ fn undefined(name: &str, hint: &str) -> String {
     format!("flag provided but not defined: -{name}\n{hint}")
 }
 
-/// Sets flags that are not on the command line from `ETCD_*` variables, and logs which variables are used or unknown.
+/// Sets flags that are not on the command line from `ETCD_*` variables, and logs which variables are used or
+/// unknown.
 ///
 /// # Errors
 /// A variable is invalid, or its flag is also given.
@@ -180,7 +181,8 @@ pub(crate) fn environment(
     wrong.map_or(Ok(()), |invalid| Err(EnvError::Invalid(invalid)))
 }
 
-/// The warning about a variable that sets no flag. Unlike etcd, this omits the value, which may be a secret of a wrapper script.
+/// The warning about a variable that sets no flag. Unlike etcd, this omits the value, which may be a secret
+/// of a wrapper script.
 pub(crate) fn unrecognized(variable: &str) -> Note {
     let note =
         Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", variable);

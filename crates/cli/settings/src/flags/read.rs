@@ -1,7 +1,8 @@
 //! Fills the settings structs of other crates from the flags, by acting as a serde deserializer.
 //!
-//! A crate declares its settings as a struct that derives `Deserialize`, each field with the name of its flag. So a new
-//! flag is a row in `table.rs` and a field, and nothing copies values from one struct to the next. A field that is not named after a flag must be another such struct.
+//! A crate declares its settings as a struct that derives `Deserialize`, each field with the name of its
+//! flag. So a new flag is a row in `table.rs` and a field, and nothing copies values from one struct to the
+//! next. A field that is not named after a flag must be another such struct.
 
 use std::cell::Cell;
 use std::time::Duration;

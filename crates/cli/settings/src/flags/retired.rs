@@ -13,7 +13,8 @@ pub(crate) enum Retired {
     Gate(&'static str),
     /// A log level: the flag is `--debug`.
     Debug,
-    /// The feature was removed without a replacement. Has the kind of the flag's value, and the only value that does not request the feature, or `None` if every value is harmless.
+    /// The feature was removed without a replacement. Has the kind of the flag's value, and the only value
+    /// that does not request the feature, or `None` if every value is harmless.
     Gone(Kind, Option<&'static str>),
 }
 

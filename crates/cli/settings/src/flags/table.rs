@@ -1,4 +1,5 @@
-//! The table of all server flags, in the order of `--help`. The constants before it are the headings of its sections.
+//! The table of all server flags, in the order of `--help`. The constants before it are the headings of its
+//! sections.
 
 use super::Kind::{
     Bool, Choice, Choices, Duration, Gates, List, Millis, Origins, Seconds, Set, Signed, Text, Unsigned,

@@ -1,4 +1,5 @@
-//! `--enable-log-rotation` and `--log-rotation-config-json`: when to rotate log files, and which old ones to keep.
+//! `--enable-log-rotation` and `--log-rotation-config-json`: when to rotate log files, and which old ones to
+//! keep.
 
 use serde_json::Value;
 

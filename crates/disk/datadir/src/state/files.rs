@@ -23,7 +23,8 @@ use super::replica::CompetingReplica;
 use super::{Deployment, Distrust, HeldRestore, Identity, MemberState, Operations, Outdated, Peers, Role};
 use crate::{DataDir, Error, Listing, found};
 
-/// Declares the enum of the files and the list `FACTS` together, so that the list cannot miss a file. *Facts* are part of the [`MemberState`], and *hints* are not.
+/// Declares the enum of the files and the list `FACTS` together, so that the list cannot miss a file. *Facts*
+/// are part of the [`MemberState`], and *hints* are not.
 macro_rules! state_files {
     (facts: $($fact:ident),*; hints: $($hint:ident),*) => {
         /// A small file in `member`, or beside it.
@@ -35,8 +36,8 @@ macro_rules! state_files {
     };
 }
 
-// A change writes and removes files in this order. `DirectoryIds` and `LogId` show that a member has run, so they follow
-// the rest of its identity.
+// A change writes and removes files in this order. `DirectoryIds` and `LogId` show that a member has run, so
+// they follow the rest of its identity.
 state_files! {
     facts: RaiseRevision, LostEntries, Outdated, DiffersFromMajority, HandedOver, FormerSources, Origin,
         BeganEmpty, LogId, DirectoryIds, Repair, RepairInProgress, Forced, RestoreHeld, MetEtcd, Standbys,
@@ -45,7 +46,8 @@ state_files! {
     hints: RevisionTimes, ReplicaCurrentAt
 }
 
-/// Introduces the checksum in files that store it as the last field of their JSON object, because 0.7.0 cannot read a second line there.
+/// Introduces the checksum in files that store it as the last field of their JSON object, because 0.7.0
+/// cannot read a second line there.
 const CHECKSUM_FIELD: &str = ",\"checksum\":";
 
 impl StateFile {
@@ -144,7 +146,8 @@ impl Reader<'_> {
         self.listing.has(file)
     }
 
-    /// Reads and parses a file, if it exists. After an error, records the file as unreadable and returns the result of `cautious`.
+    /// Reads and parses a file, if it exists. After an error, records the file as unreadable and returns the
+    /// result of `cautious`.
     fn parsed<T>(
         &mut self,
         file: StateFile,
@@ -160,7 +163,8 @@ impl Reader<'_> {
         })
     }
 
-    /// Reads a file of JSON, if it exists. After an error, records the file as unreadable and returns `cautious`.
+    /// Reads a file of JSON, if it exists. After an error, records the file as unreadable and returns
+    /// `cautious`.
     fn json<T: DeserializeOwned>(&mut self, file: StateFile, cautious: Option<T>) -> Option<T> {
         self.parsed(file, |bytes| file.decode(bytes), |_| cautious)
     }
@@ -185,7 +189,8 @@ impl Reader<'_> {
             has_lost_entries: self.has(File::LostEntries),
             outdated: self.parsed(File::Outdated, |bytes| Some(parse_outdated(bytes)), unreadable_outdated),
             differs_from_majority: self.has(File::DiffersFromMajority),
-            // A recorded removal lets a start with another token join again, so it is ignored if the old token is unknown.
+            // A recorded removal lets a start with another token join again, so it is ignored if the old
+            // token is unknown.
             removed: self.json(File::Removed, None).filter(|_| !is_token_unknown),
         };
         let held = |error: &Error| Some(HeldRestore { store: None, reason: error.to_string() });
@@ -331,7 +336,10 @@ impl DataDir {
 
     /// Changes the state durably, and returns the result of `change`.
     ///
-    /// Only the files of the changed facts are written, so threads that change different facts need no lock. Each file changes atomically, but a crash can occur between two files. New facts are written before old ones are removed, and the replica's record changes last, so that a start repeats an interrupted change of role.
+    /// Only the files of the changed facts are written, so threads that change different facts need no lock.
+    /// Each file changes atomically, but a crash can occur between two files. New facts are written before
+    /// old ones are removed, and the replica's record changes last, so that a start repeats an interrupted
+    /// change of role.
     ///
     /// Creating a marker needs no disk block, so it usually works on a full disk.
     ///
@@ -367,7 +375,8 @@ impl DataDir {
         Ok(result)
     }
 
-    /// Replaces the state by the one that `construct` makes of it, as at a change of role. See [`DataDir::update`].
+    /// Replaces the state by the one that `construct` makes of it, as at a change of role. See
+    /// [`DataDir::update`].
     ///
     /// # Errors
     /// The disk has failed.
@@ -386,7 +395,8 @@ impl DataDir {
         })
     }
 
-    /// Writes a small file among the snapshots atomically and durably. A crash may leave one that ends in `.new`.
+    /// Writes a small file among the snapshots atomically and durably. A crash may leave one that ends in
+    /// `.new`.
     pub fn write_beside_snapshots(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         self.replace_file(&self.snapshots().join(name), bytes, true)
     }

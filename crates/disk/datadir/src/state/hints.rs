@@ -1,4 +1,6 @@
-//! Two files of timestamps: the journal that maps times to revisions, and the time at which a replica was last up to date. They are rewritten often and decide nothing about a member, so they are not part of its [`crate::MemberState`].
+//! Two files of timestamps: the journal that maps times to revisions, and the time at which a replica was
+//! last up to date. They are rewritten often and decide nothing about a member, so they are not part of its
+//! [`crate::MemberState`].
 
 use std::path::PathBuf;
 

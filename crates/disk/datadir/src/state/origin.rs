@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Where a restored cluster comes from. Members that join the cluster copy its origin. A cluster that was never restored or promoted has the default.
+/// Where a restored cluster comes from. Members that join the cluster copy its origin. A cluster that was
+/// never restored or promoted has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The timeline and the entry, if the state came from scheduled backups.
@@ -19,7 +20,8 @@ pub struct Origin {
     /// The members that were to be restored too, and have not yet confirmed their restore.
     #[serde(default)]
     pub unconfirmed: BTreeSet<u64>,
-    /// Set if the state is that of a standby which has replaced its source without a handover. Not set if the replica was promoted as an independent copy.
+    /// Set if the state is that of a standby which has replaced its source without a handover. Not set if the
+    /// replica was promoted as an independent copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
 }
@@ -31,7 +33,8 @@ pub struct Failover {
     pub predecessor: u64,
     /// When the promotion began, in milliseconds since 1970. Release 0.8.0 cannot read an origin without it.
     pub at: u64,
-    /// The new incarnation. Release 0.7.0 stores none. It did not ask the operator for the purpose of a promotion, which may therefore have been a drill.
+    /// The new incarnation. Release 0.7.0 stores none. It did not ask the operator for the purpose of a
+    /// promotion, which may therefore have been a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<u64>,
 }
@@ -42,7 +45,8 @@ pub struct Failover {
 pub struct BackupId(pub u64);
 
 impl BackupId {
-    /// Makes an ID from a random number. A high bit is set to distinguish it from the IDs in the first backup format, which are small numbers.
+    /// Makes an ID from a random number. A high bit is set to distinguish it from the IDs in the first backup
+    /// format, which are small numbers.
     pub fn of(random: u64) -> BackupId {
         BackupId(random | 1 << 60)
     }

@@ -1,6 +1,8 @@
 //! The permission table: what a member may do in each state.
 //!
-//! A state has one or more [`Condition`]s, and permits an [`Action`] only if each of them allows it. The table has no wildcard, so a new condition or action does not compile until its row or column is complete. Starts, the running member, the offline commands and `cairn apply` all consult this table.
+//! A state has one or more [`Condition`]s, and permits an [`Action`] only if each of them allows it. The
+//! table has no wildcard, so a new condition or action does not compile until its row or column is complete.
+//! Starts, the running member, the offline commands and `cairn apply` all consult this table.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -59,13 +61,15 @@ pub enum Condition {
     OtherCluster,
     /// The member's data differ from those of a majority of the voters.
     DiffersFromMajority,
-    /// The member's data differ from another member's, and no majority shows which are right. This is never stored, so only a running member knows it.
+    /// The member's data differ from another member's, and no majority shows which are right. This is never
+    /// stored, so only a running member knows it.
     Disputed,
     /// The file that records the role is damaged.
     DamagedRole,
     /// A file that records the identity is damaged.
     DamagedIdentity,
-    /// A file that records the role, the identity or a running repair cannot be read, although it may be intact.
+    /// A file that records the role, the identity or a running repair cannot be read, although it may be
+    /// intact.
     Inaccessible,
 }
 
@@ -170,7 +174,8 @@ impl MemberState {
 }
 
 impl Denied {
-    /// Explains the refusal and the next step to the operator of `dir`. The advice includes a way to keep the data, which may be the only copy.
+    /// Explains the refusal and the next step to the operator of `dir`. The advice includes a way to keep the
+    /// data, which may be the only copy.
     pub fn explain(&self, dir: &DataDir) -> Explanation<'_> {
         Explanation { denied: self, path: dir.path(self.file) }
     }

@@ -1,4 +1,5 @@
-//! The format of the file `repair.json`: how a damaged member finds its cluster, and what has become of its last repair.
+//! The format of the file `repair.json`: how a damaged member finds its cluster, and what has become of its
+//! last repair.
 //!
 //! The record is a separate file, because it must be readable when the database is not.
 
@@ -37,7 +38,8 @@ pub struct LastRepair {
     pub former: u64,
     /// The stage that the repair has reached.
     pub stage: RepairStage,
-    /// Whether the cluster has promised that the repaired member becomes a voter again. `None` if an earlier release began or granted the repair.
+    /// Whether the cluster has promised that the repaired member becomes a voter again. `None` if an earlier
+    /// release began or granted the repair.
     #[serde(default)]
     pub gets_vote: Option<bool>,
 }
@@ -65,10 +67,12 @@ impl RepairRecord {
         self.last.as_ref().filter(|last| last.stage == stage)
     }
 
-    /// True if the member, which has rejoined as a learner, is to become a voter again. `voters` is the present number of voters.
+    /// True if the member, which has rejoined as a learner, is to become a voter again. `voters` is the
+    /// present number of voters.
     pub fn is_owed_vote(&self, voters: usize) -> bool {
         let promised = self.last.as_ref().and_then(|last| last.gets_vote);
-        // Earlier releases do not record the former role. If the member was a voter, the cluster now has one voter fewer.
+        // Earlier releases do not record the former role. If the member was a voter, the cluster now has one
+        // voter fewer.
         promised.unwrap_or(!self.is_learner && voters < self.voters)
     }
 }

@@ -1,4 +1,5 @@
-//! The formats of the files `replica`, with a replica's identity and progress, and `replica-rival`, which names a competing replica.
+//! The formats of the files `replica`, with a replica's identity and progress, and `replica-rival`, which
+//! names a competing replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,8 @@ pub struct ReplicaRecord {
     /// The replica was a member until its cluster handed over, so it needs no `--replica-of`.
     #[serde(default)]
     pub was_member: bool,
-    /// Set if the replica's data differ from those of this incarnation of its cluster, and must be fetched again.
+    /// Set if the replica's data differ from those of this incarnation of its cluster, and must be fetched
+    /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub differs_from: Option<u64>,
     /// The incarnation that the replica followed when it was first started with `--join`.
@@ -57,7 +59,8 @@ pub enum ReplicaStage {
     Fetched,
     /// The replica follows its sources.
     Following {
-        /// During a planned promotion: the number of the fence, and the new incarnation to which the fenced cluster is to hand over.
+        /// During a planned promotion: the number of the fence, and the new incarnation to which the fenced
+        /// cluster is to hand over.
         claim: Option<(u64, u64)>,
     },
     /// The replica becomes the only member of a new cluster.
@@ -103,7 +106,8 @@ pub struct CatchUp {
     pub parent: Option<Parent>,
 }
 
-/// What a replica has learned about members and other replicas. It is stored for the next start, when the sources may be gone.
+/// What a replica has learned about members and other replicas. It is stored for the next start, when the
+/// sources may be gone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LearnedPeers {
@@ -113,7 +117,8 @@ pub struct LearnedPeers {
     /// The roles of the sources in `--replica-of`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub roles: BTreeMap<String, SourceRole>,
-    /// The peer URLs of the other replicas, by the source that has listed them. A source's list is kept while that source is down.
+    /// The peer URLs of the other replicas, by the source that has listed them. A source's list is kept while
+    /// that source is down.
     #[serde(rename = "siblings", skip_serializing_if = "BTreeMap::is_empty")]
     pub other_replicas: BTreeMap<String, Vec<String>>,
     /// Set once the replica knows that its sources have abandoned its history. The text explains how.
@@ -121,7 +126,8 @@ pub struct LearnedPeers {
     pub abandoned: Option<String>,
 }
 
-/// What a source in `--replica-of` is to this replica. Its URL does not show that, since a machine has several names.
+/// What a source in `--replica-of` is to this replica. Its URL does not show that, since a machine has
+/// several names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SourceRole {
@@ -139,14 +145,16 @@ impl LearnedPeers {
         self.roles.get(url) == Some(&SourceRole::FormerMember)
     }
 
-    /// Ranks all sources, best first: those in `named` (`--replica-of`) except former members, then the learned members, then former members.
+    /// Ranks all sources, best first: those in `named` (`--replica-of`) except former members, then the
+    /// learned members, then former members.
     pub fn rank<'a>(&'a self, named: &'a [String]) -> impl Iterator<Item = &'a String> {
         let mut seen = BTreeSet::new();
         let preferred = named.iter().filter(|url| !self.is_former_member(url));
         preferred.chain(&self.members).chain(named).filter(move |url| seen.insert(*url))
     }
 
-    /// Whether the replica should switch from the source `used` to `url`, which ranks higher. It does not switch between members that `--replica-of` does not name.
+    /// Whether the replica should switch from the source `used` to `url`, which ranks higher. It does not
+    /// switch between members that `--replica-of` does not name.
     pub fn is_worth_a_change(&self, named: &[String], used: &str, url: &str) -> bool {
         !self.is_former_member(url) && (self.is_former_member(used) || named.iter().any(|one| one == url))
     }
@@ -178,6 +186,7 @@ pub struct CompetingReplica {
 }
 
 impl CompetingReplica {
-    /// Stands for the contents of a file that cannot be read. The competing replica may be of any incarnation.
+    /// Stands for the contents of a file that cannot be read. The competing replica may be of any
+    /// incarnation.
     pub const UNKNOWN: CompetingReplica = CompetingReplica { incarnation: 0, id: 0, name: String::new() };
 }

@@ -98,8 +98,8 @@ fn a_flipped_bit_is_harmless_or_refused() {
     assert!(refused > 1000 && same > 0);
 }
 
-/// The last batch was acknowledged and is not known to be committed, so only the log itself shows that it is not torn.
-/// Its values have sectors of zeros or of one bit, and it begins at every position in a sector.
+/// The last batch was acknowledged and is not known to be committed, so only the log itself shows that it is
+/// not torn. Its values have sectors of zeros or of one bit, and it begins at every position in a sector.
 #[test]
 fn a_flipped_bit_in_the_last_batch_never_cuts_it() {
     let one_bit = |len: usize| [vec![0; len], vec![1]].concat();

@@ -14,7 +14,8 @@ use crate::corruption::{CorruptionHost, hash_at};
 
 const HASH_KV: &str = api::access::Route::HashKv.path();
 
-/// The header with [`HashKv::is_ambiguous`] in a response. In a request, it shows that the sender understands ambiguous hashes. etcd neither sends nor reads the header.
+/// The header with [`HashKv::is_ambiguous`] in a response. In a request, it shows that the sender understands
+/// ambiguous hashes. etcd neither sends nor reads the header.
 const AMBIGUOUS: HeaderName = HeaderName::from_static("x-cairn-ambiguous-hash");
 
 /// The error texts that etcd returns in place of a hash.
@@ -31,7 +32,8 @@ pub struct RemoteHash {
     pub compact_revision: i64,
     /// The revision that the member was at when it responded.
     pub current_revision: i64,
-    /// False if the member has shown that equal histories cannot give another hash. See [`HashKv::is_ambiguous`].
+    /// False if the member has shown that equal histories cannot give another hash. See
+    /// [`HashKv::is_ambiguous`].
     pub is_ambiguous: bool,
 }
 
@@ -133,13 +135,16 @@ pub(super) async fn respond(host: &impl CorruptionHost, request: &Request<Bytes>
     }
 }
 
-/// The compacted revision, if the requested `revision` has an ambiguous hash that a compaction may have changed. An etcd member would treat such a hash as proof of a difference, so it gets the error "compacted" instead.
+/// The compacted revision, if the requested `revision` has an ambiguous hash that a compaction may have
+/// changed. An etcd member would treat such a hash as proof of a difference, so it gets the error "compacted"
+/// instead.
 async fn misleading_compaction(host: &impl CorruptionHost, revision: i64, hash: &HashKv) -> Option<i64> {
     if !hash.is_ambiguous || revision <= hash.compact_revision {
         return None;
     }
     if host.raft().leader() != 0 {
-        // The sender may have applied the compaction before this member. Without a quorum, only the applied compactions count.
+        // The sender may have applied the compaction before this member. Without a quorum, only the applied
+        // compactions count.
         let _ = host.linearize().await;
     }
     Some(host.store().compact_revision()).filter(|compacted| *compacted >= revision)
@@ -156,7 +161,9 @@ pub async fn request(
     request_within(host, (url, id), first_state, revision, time_limit(host)).await
 }
 
-/// The time limit for another member's hash. It grows with the database, because etcd reads all values for a hash. A starting member uses only the request timeout, since a frozen peer would otherwise keep it from serving.
+/// The time limit for another member's hash. It grows with the database, because etcd reads all values for a
+/// hash. A starting member uses only the request timeout, since a frozen peer would otherwise keep it from
+/// serving.
 pub fn time_limit(host: &impl CorruptionHost) -> Duration {
     const BYTES_PER_SECOND: u64 = 50_000_000;
     let is_serving = host.phases().checked.is_set();
@@ -183,7 +190,8 @@ pub async fn request_within(
     Ok(RemoteHash { is_ambiguous: hash.is_ambiguous && !is_unambiguous, ..hash })
 }
 
-/// The revision of the etcd member at `url`. The hash response is the only place where etcd's peer port shows it.
+/// The revision of the etcd member at `url`. The hash response is the only place where etcd's peer port shows
+/// it.
 pub async fn revision_of_etcd(
     network: &impl Transport,
     url: &str,

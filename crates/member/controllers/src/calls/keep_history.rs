@@ -1,4 +1,5 @@
-//! The request for a member's `--keep-history`. A response also shows that the member supports tenants and compaction floors.
+//! The request for a member's `--keep-history`. A response also shows that the member supports tenants and
+//! compaction floors.
 
 use std::time::Duration;
 

@@ -65,7 +65,8 @@ pub fn decode(response: &Response<Bytes>) -> Result<ClusterInfo, MemberListError
 pub struct Description {
     /// The member's cluster ID and member list.
     pub cluster_info: ClusterInfo,
-    /// The state with which the member's log began. It has the default value unless Cairn knows that the member was restored.
+    /// The state with which the member's log began. It has the default value unless Cairn knows that the
+    /// member was restored.
     pub origin: Origin,
     /// The random number by which the process recognizes its own address.
     pub process: Option<u64>,
@@ -110,8 +111,8 @@ pub async fn query(
     })
 }
 
-/// True if the member at `url` completes a read round within `limit`. It then has a leader, and has applied all that was
-/// committed before this call.
+/// True if the member at `url` completes a read round within `limit`. It then has a leader, and has applied
+/// all that was committed before this call.
 pub async fn has_quorum(network: &impl Transport, url: &str, limit: Duration) -> bool {
     // Of etcd's requests between members, only this one runs a read round.
     let round = network.send(url, client::get(DOWNGRADE_ENABLED), Signing::Unsigned, limit).await;
@@ -120,7 +121,8 @@ pub async fn has_quorum(network: &impl Transport, url: &str, limit: Duration) ->
     })
 }
 
-/// The member list at `url`, once that member has applied all that was committed before this call. None if it has no quorum.
+/// The member list at `url`, once that member has applied all that was committed before this call. None if it
+/// has no quorum.
 pub async fn request_current(network: &impl Transport, url: &str) -> Option<ClusterInfo> {
     if !has_quorum(network, url, PROBE_TIMEOUT).await {
         return None;
@@ -128,7 +130,8 @@ pub async fn request_current(network: &impl Transport, url: &str) -> Option<Clus
     Some(query(network, url, Signing::Unsigned, PROBE_TIMEOUT).await?.cluster_info)
 }
 
-/// The response of a replica to a request that only members serve. A former member adds the peer URLs of the cluster that has replaced its own.
+/// The response of a replica to a request that only members serve. A former member adds the peer URLs of the
+/// cluster that has replaced its own.
 pub fn of_replica(moved_to: Option<Vec<String>>) -> Response<Bytes> {
     let mut response = error(StatusCode::SERVICE_UNAVAILABLE, "this is a replica, and not a member");
     let urls = moved_to.and_then(|urls| HeaderValue::try_from(urls.join(",")).ok());

@@ -1,4 +1,5 @@
-//! The requests of leader placement: the measurements by which a leader ranks the voters, and the [`Appointment`] that it sends to its successor.
+//! The requests of leader placement: the measurements by which a leader ranks the voters, and the
+//! [`Appointment`] that it sends to its successor.
 
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ fn accept(host: &impl MembershipHost, new: &Appointment) {
     }
 }
 
-/// Sends the backoff state to `leader`, which has just been elected, for its current term. An etcd member does not know the request, and needs none, because it never transfers the leadership for latency.
+/// Sends the backoff state to `leader`, which has just been elected, for its current term. An etcd member
+/// does not know the request, and needs none, because it never transfers the leadership for latency.
 pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: Patience, escapes: u32) {
     let cluster = host.cluster();
     let appointment = Appointment { term: host.raft().term(), patience, escapes };

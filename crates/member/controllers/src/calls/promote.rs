@@ -20,8 +20,9 @@ pub(super) const PROMOTE: &str = api::access::Route::Promote.path();
 const NOT_LEARNER: &str = "membership: can only promote a learner member";
 const NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// Promotes a learner for a client of another member. The request has the client's token, so that the leader can check the user.
-/// A client's certificate cannot be forwarded, so the leader relies on the check of a sender that proves to be a member.
+/// Promotes a learner for a client of another member. The request has the client's token, so that the leader
+/// can check the user. A client's certificate cannot be forwarded, so the leader relies on the check of a
+/// sender that proves to be a member.
 pub(super) async fn respond(
     host: &impl MembershipHost,
     id: &str,
@@ -71,7 +72,8 @@ pub(crate) async fn request(
     }
     let is_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
     match host.send(url, request, Signing::Signed, limit).await {
-        // The leader demands a token, or has failed for a reason that it does not return. A certificate cannot be forwarded, so the client must send the request to the leader directly.
+        // The leader demands a token, or has failed for a reason that it does not return. A certificate
+        // cannot be forwarded, so the client must send the request to the leader directly.
         Ok(response) if is_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
             Err(Error::NotLeader.into())
         }

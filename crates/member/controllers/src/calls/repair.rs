@@ -27,7 +27,8 @@ pub(super) fn respond_condition(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&repair::condition(host)))
 }
 
-/// The condition of the process at `url`. A process whose member does not run sends it with the status 503, and cannot sign.
+/// The condition of the process at `url`. A process whose member does not run sends it with the status 503,
+/// and cannot sign.
 pub(crate) async fn request_condition(transport: &impl Transport, url: &str) -> Option<Condition> {
     let response =
         transport.send(url, client::get(CONDITION), Signing::Unsigned, CONDITION_TIMEOUT).await.ok()?;
@@ -66,12 +67,14 @@ pub(crate) async fn request(
     })
 }
 
-/// Makes this member compare its data with the others'. The response body is "true" if the member can be repaired automatically.
+/// Makes this member compare its data with the others'. The response body is "true" if the member can be
+/// repaired automatically.
 pub(super) fn respond_suspicion(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, TEXT, repair::suspect(host).to_string())
 }
 
-/// Notifies the member `id` at `url` that its data may differ. Returns whether it can be repaired automatically, or None if it does not run there.
+/// Notifies the member `id` at `url` that its data may differ. Returns whether it can be repaired
+/// automatically, or None if it does not run there.
 pub(crate) async fn report_suspicion(
     transport: &impl Transport,
     url: &str,

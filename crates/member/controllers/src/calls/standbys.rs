@@ -1,4 +1,5 @@
-//! A replica reports its peer URLs to the members. When the reports stop, the members query the replica to learn whether it was promoted.
+//! A replica reports its peer URLs to the members. When the reports stop, the members query the replica to
+//! learn whether it was promoted.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The request for a member's checksums of what it has applied ([`apply::Sums`]). Only Cairn's members support it.
+//! The request for a member's checksums of what it has applied ([`apply::Sums`]). Only Cairn's members
+//! support it.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
@@ -17,7 +18,8 @@ const SUMS: &str = api::access::Route::Sums.path();
 /// The header with the [`tag`] of the expected response.
 const EXPECTED: &str = "x-cairn-expected";
 
-/// A member's recent checksums. A [`Mark`] is a checksum at one log index, and both lists are sorted by index. A list is empty if the member's release computes that checksum differently, or not at all.
+/// A member's recent checksums. A [`Mark`] is a checksum at one log index, and both lists are sorted by
+/// index. A list is empty if the member's release computes that checksum differently, or not at all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SumsReport {
     /// The running checksums of the applied changes.
@@ -60,12 +62,14 @@ fn encode(report: &SumsReport, (cluster, member): (u64, u64)) -> Vec<u8> {
     serde_json::to_vec(&json).expect("numbers make JSON")
 }
 
-/// A hash of a response body, like an ETag. Builds that hash differently still work, but always exchange whole reports.
+/// A hash of a response body, like an ETag. Builds that hash differently still work, but always exchange
+/// whole reports.
 fn tag(body: &[u8]) -> HeaderValue {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(body).into()
 }
 
-/// Responds with this member's report, or with 204 if the report is the one that the request expects. A report has some kilobytes, and is usually the same on all members of an idle cluster.
+/// Responds with this member's report, or with 204 if the report is the one that the request expects. A
+/// report has some kilobytes, and is usually the same on all members of an idle cluster.
 pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> Response<Bytes> {
     let body = encode(&SumsReport::of(host), (host.engine().cluster_id(), host.id()));
     match request.headers().get(EXPECTED) == Some(&tag(&body)) {
@@ -74,7 +78,8 @@ pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> R
     }
 }
 
-/// Requests the report of the member `id`. `None` if it does not respond, or if another member has the address by now.
+/// Requests the report of the member `id`. `None` if it does not respond, or if another member has the
+/// address by now.
 pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> Option<SumsReport> {
     let own = SumsReport::of(host);
     let ids = (host.engine().cluster_id(), id);

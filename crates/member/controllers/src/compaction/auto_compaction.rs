@@ -1,11 +1,15 @@
 //! Automatic compaction: `--auto-compaction-mode` and `--auto-compaction-retention`, by etcd's rules.
 //!
-//! - *periodic*: the revision is sampled ten times a period, or ten times an hour if the period is longer. After the first period, the revision of one period ago is compacted, every period or every hour.
+//! - *periodic*: the revision is sampled ten times a period, or ten times an hour if the period is longer.
+//!   After the first period, the revision of one period ago is compacted, every period or every hour.
 //! - *revision*: every five minutes, all revisions but the latest ones are compacted.
 //!
-//! Every member samples revisions, so that a new leader can continue. Only the leader compacts. [`Schedule`] gets the time as an argument.
+//! Every member samples revisions, so that a new leader can continue. Only the leader compacts. [`Schedule`]
+//! gets the time as an argument.
 //!
-//! The samples use the monotonic clock and are lost at a restart. During the first period after a start, the revision comes from the member's stored time index instead. Otherwise a member that restarts more often than its period would never compact.
+//! The samples use the monotonic clock and are lost at a restart. During the first period after a start, the
+//! revision comes from the member's stored time index instead. Otherwise a member that restarts more often
+//! than its period would never compact.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,16 +27,19 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HOUR: Duration = Duration::from_secs(3600);
 /// The number of samples between two periodic compactions (etcd's figure).
 const SAMPLES: u32 = 10;
-/// The shortest time between two samples. Without it, a tiny period would cause a division by zero, as it does in etcd.
+/// The shortest time between two samples. Without it, a tiny period would cause a division by zero, as it
+/// does in etcd.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The schedule of compactions. In each turn, the caller calls [`Schedule::sample`], sleeps for [`Schedule::pause`], and calls [`Schedule::due`].
+/// The schedule of compactions. In each turn, the caller calls [`Schedule::sample`], sleeps for
+/// [`Schedule::pause`], and calls [`Schedule::due`].
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the variants are those of `AutoCompaction`")]
 pub enum Schedule {
     Periodic {
         period: Duration,
-        /// The revisions at the beginning of the turns. Once a period has passed, the first sample is one period old.
+        /// The revisions at the beginning of the turns. Once a period has passed, the first sample is one
+        /// period old.
         samples: VecDeque<i64>,
         started: Duration,
         /// The time of the last compaction.
@@ -77,8 +84,8 @@ impl Schedule {
         }
     }
 
-    /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` returns the revision
-    /// that was current so long ago, if that is known.
+    /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` returns
+    /// the revision that was current so long ago, if that is known.
     pub fn due(
         &self,
         now: Duration,

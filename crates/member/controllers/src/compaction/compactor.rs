@@ -1,4 +1,5 @@
-//! Removes compacted versions from the database in batches, and then repacks the remaining values to free their space.
+//! Removes compacted versions from the database in batches, and then repacks the remaining values to free
+//! their space.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use mvcc::ProgressState;
 use super::CompactionHost;
 use crate::Measurement;
 
-/// The pause after hashing, as a multiple of the time that the hashing took. If a client compacts a large store every second, some compactions are not hashed, so that the disk does not stay busy.
+/// The pause after hashing, as a multiple of the time that the hashing took. If a client compacts a large
+/// store every second, some compactions are not hashed, so that the disk does not stay busy.
 const HASH_PAUSE_FACTOR: u32 = 20;
 
 /// If hashing takes no longer than this, it happens at every compaction.
@@ -35,7 +37,8 @@ pub struct Compactor {
     /// The rows that this compaction has removed.
     removed: usize,
     repacking: Repacking,
-    /// Whether this process has finished a compaction. The first one after a start was usually complete before, and is not reported again.
+    /// Whether this process has finished a compaction. The first one after a start was usually complete
+    /// before, and is not reported again.
     has_finished_one: bool,
     next_hash: Duration,
 }
@@ -75,8 +78,8 @@ impl Compactor {
         })
     }
 
-    /// Hashes the history before a compaction, for the leader's comparison and for later requests for the hash at that
-    /// revision.
+    /// Hashes the history before a compaction, for the leader's comparison and for later requests for the
+    /// hash at that revision.
     fn hash_history(&mut self, host: &impl CompactionHost) -> Result<(), Failure> {
         let began = host.now();
         if !host.settings().compact_hash_check || began < self.next_hash {

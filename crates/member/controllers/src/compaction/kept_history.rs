@@ -1,8 +1,12 @@
-//! `--keep-history`: a client's compaction then only raises a *floor*, below which its reads fail (`apply::tenancy`). This module proposes the real compactions, which delete the history below the floors later.
+//! `--keep-history`: a client's compaction then only raises a *floor*, below which its reads fail
+//! (`apply::tenancy`). This module proposes the real compactions, which delete the history below the floors
+//! later.
 //!
-//! - The cluster keeps history for the longest `--keep-history` of any member, so a rolling restart loses no history.
+//! - The cluster keeps history for the longest `--keep-history` of any member, so a rolling restart loses no
+//!   history.
 //! - The leader compacts what has expired.
-//! - Space wins over history: any member or replica that is short of it compacts earlier, the oldest history first.
+//! - Space wins over history: any member or replica that is short of it compacts earlier, the oldest history
+//!   first.
 
 use std::time::Duration;
 
@@ -16,14 +20,16 @@ use crate::calls::keep_history;
 use crate::capabilities::CapabilityError;
 use crate::{AutoCompaction, MembershipHost, sleep_until_aligned_tick};
 
-/// How often the free space is checked, and how often the members' flags and the age of the history are checked.
+/// How often the free space is checked, and how often the members' flags and the age of the history are
+/// checked.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const TIME_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The percentage of the quota above which history is removed early.
 const QUOTA_PERCENT: u64 = 70;
 
-/// Keeps the cluster's retention in line with the members' flags and, on the leader, compacts expired history. Never returns.
+/// Keeps the cluster's retention in line with the members' flags and, on the leader, compacts expired
+/// history. Never returns.
 pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) {
     loop {
         sleep_until_aligned_tick(host, TIME_INTERVAL).await;
@@ -34,7 +40,8 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) 
     }
 }
 
-/// Proposes the longest `--keep-history` of all members, if this member's flag differs from the cluster's retention.
+/// Proposes the longest `--keep-history` of all members, if this member's flag differs from the cluster's
+/// retention.
 pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
     let own = keep_history::own(host);
     let kept = host.cluster().tenancy.keep_history().as_secs();
@@ -56,7 +63,9 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) 
     }
 }
 
-/// The cluster's new retention in seconds, from this member's flag, the present retention and the other members' responses. The retention rises only if all members support floors, and falls only if no member may have a longer flag.
+/// The cluster's new retention in seconds, from this member's flag, the present retention and the other
+/// members' responses. The retention rises only if all members support floors, and falls only if no member
+/// may have a longer flag.
 fn decide(own: u64, kept: u64, others: Vec<Result<u64, CapabilityError>>) -> Result<u64, CapabilityError> {
     others.into_iter().try_fold(own, |longest, other| match other {
         Err(CapabilityError::RunsEtcd(_)) if own < kept => Ok(longest),
@@ -76,14 +85,16 @@ async fn compact_expired(host: &impl CompactionHost) {
     }
 }
 
-/// The revision that the leader compacts now, if any. See [`Tenancy::expired`] and [`CompactionHost::revision_ago`].
+/// The revision that the leader compacts now, if any. See [`Tenancy::expired`] and
+/// [`CompactionHost::revision_ago`].
 pub fn due(
     tenancy: &Tenancy,
     compacted: i64,
     has_retention: bool,
     revision_ago: impl Fn(Duration) -> Option<i64>,
 ) -> Option<i64> {
-    // Each compaction walks the whole index. To make compactions rare, one is due only when the history exceeds the retention by an eighth.
+    // Each compaction walks the whole index. To make compactions rare, one is due only when the history
+    // exceeds the retention by an eighth.
     let is_due = tenancy.highest_floor() > compacted
         && tenancy.expired(has_retention, |ago| revision_ago(ago + ago / 8)) > compacted;
     is_due.then(|| tenancy.expired(has_retention, revision_ago)).filter(|revision| *revision > compacted)
@@ -124,7 +135,8 @@ pub async fn monitor_space(host: &impl CompactionHost) {
     }
 }
 
-/// Describes the shortage of space, if there is one. The text continues a sentence that begins with the member's name.
+/// Describes the shortage of space, if there is one. The text continues a sentence that begins with the
+/// member's name.
 async fn shortage(host: &impl CompactionHost) -> Option<String> {
     let quota = host.engine().shared().quota.limit();
     let used = host.engine().backend().size_in_use();

@@ -1,8 +1,8 @@
 //! Warns before the quota is reached, and disarms its alarm when there is room again.
 //!
-//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
-//! been well below the quota for a while, and likewise the alarms of members that the cluster does not have, as after a removal
-//! or a restore. As in etcd, an operator may do so earlier.
+//! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm
+//! once it has been well below the quota for a while, and likewise the alarms of members that the cluster
+//! does not have, as after a removal or a restore. As in etcd, an operator may do so earlier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,9 +24,11 @@ const TENANT_INTERVAL: Duration = Duration::from_secs(10);
 /// The percentage of a quota at which there is a warning.
 pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
-/// The percentage of the quota below which the alarm is disarmed, once the store has been there for `ROOM_FOR`.
+/// The percentage of the quota below which the alarm is disarmed, once the store has been there for
+/// `ROOM_FOR`.
 pub const ROOM: u64 = 90;
-/// How long the store must stay below [`ROOM`]. The text of `cairn status` promises "a minute", so change both together.
+/// How long the store must stay below [`ROOM`]. The text of `cairn status` promises "a minute", so change
+/// both together.
 const ROOM_FOR: Duration = Duration::from_secs(60);
 
 /// Monitors the quota. It runs without a quota too, since the alarm of an earlier start may still be raised.
@@ -87,8 +89,8 @@ pub(crate) async fn monitor_tenants(member: &impl CompactionHost) {
     }
 }
 
-/// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that the cluster does not have.
-/// An alarm for member ID 0 was raised by an operator, and stays.
+/// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that the
+/// cluster does not have. An alarm for member ID 0 was raised by an operator, and stays.
 pub fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
     let is_gone = |id: &u64| {
         if planted::is("restored-alarm-stays") {
@@ -128,8 +130,8 @@ impl QuotaState {
         } else if now - *self.room_since.get_or_insert(now) >= ROOM_FOR {
             return QuotaAction::ClearAlarm;
         }
-        // The warning is repeated only after the store was clearly below the limit: a store that stays near it must not
-        // log a line each second.
+        // The warning is repeated only after the store was clearly below the limit: a store that stays near
+        // it must not log a line each second.
         let warn = percent >= WARN && !self.warned;
         self.warned = percent >= WARN || (self.warned && percent >= WARN - 5);
         if warn { QuotaAction::Warn } else { QuotaAction::Nothing }

@@ -6,7 +6,9 @@
 //! | a member | when its data equals that of a majority, and it reports no damage |
 //! | member 0 (an unknown member) | when the data of all members is equal, or other alarms name the damaged members |
 //!
-//! An operator can raise the alarm too, and equal data must not clear such an alarm. The log does not record who raised an alarm, so equal data clears it only if this member has seen a cause: a difference, or the removal of a member while the alarm was raised.
+//! An operator can raise the alarm too, and equal data must not clear such an alarm. The log does not record
+//! who raised an alarm, so equal data clears it only if this member has seen a cause: a difference, or the
+//! removal of a member while the alarm was raised.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +26,8 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    /// Updates the state from the raised alarms and the member list. Every member calls it regularly, since any member may lead later.
+    /// Updates the state from the raised alarms and the member list. Every member calls it regularly, since
+    /// any member may lead later.
     pub(super) fn follow(&mut self, raised: &Ids, cluster: &Cluster) {
         let removed = cluster.removed.len();
         let has_removed = self.removed.replace(removed).is_some_and(|before| before < removed);
@@ -43,7 +46,8 @@ impl Causes {
         }
     }
 
-    /// The raised alarms whose cause is gone. Only the findings of a comparison of all data can show that members are equal.
+    /// The raised alarms whose cause is gone. Only the findings of a comparison of all data can show that
+    /// members are equal.
     pub(super) fn ended(&self, raised: &Ids, findings: &Findings, cluster: &Cluster) -> Ids {
         let voters = cluster.voters();
         let damaged = findings.damaged(&voters, &Ids::new());

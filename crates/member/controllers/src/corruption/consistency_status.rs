@@ -1,14 +1,19 @@
-//! Each member checks for itself whether its data equals the majority's, and stops serving keys if it does not.
+//! Each member checks for itself whether its data equals the majority's, and stops serving keys if it does
+//! not.
 //!
-//! A member compares itself with the others after each start, and whenever an alarm or another member's check names it. So the result does not depend on the leader or its release, and an alarm alone stops no reads. This comparison raises no alarm: it also finds differences that are years old, and those must not stop all writes in the middle of an upgrade.
+//! A member compares itself with the others after each start, and whenever an alarm or another member's check
+//! names it. So the result does not depend on the leader or its release, and an alarm alone stops no reads.
+//! This comparison raises no alarm: it also finds differences that are years old, and those must not stop all
+//! writes in the middle of an upgrade.
 //!
 //! | status | begins when | ends when | consequences |
 //! |---|---|---|---|
 //! | diverged | a majority of the voters agree, and differ from the member | its data equals that of a majority, or the operator deletes `member/outvoted` | it serves no keys or replicas, writes no backups, sends no snapshots, and declines the leadership; the leader writes a new full backup |
 //! | undecided | another member differs, and no majority agrees with this member | a majority agrees, or the other member is equal or removed | it sends no snapshots |
 //!
-//! The file `member/outvoted` keeps the status "diverged" across restarts. A repair, a replacement or a restore removes the file with the data.
-//! A comparison is repeated with backoff until a majority agrees and no member differs.
+//! The file `member/outvoted` keeps the status "diverged" across restarts. A repair, a replacement or a
+//! restore removes the file with the data. A comparison is repeated with backoff until a majority agrees and
+//! no member differs.
 
 use std::time::Duration;
 
@@ -32,7 +37,8 @@ const REASON: &str = "this member serves no keys, because its data differs from 
 /// The longest backoff between two comparisons, as a multiple of the setting `sum_interval`.
 const LONGEST_BACKOFF: u32 = 60;
 
-/// After a comparison, a member pauses for this many times its hashing time, even if another comparison is requested.
+/// After a comparison, a member pauses for this many times its hashing time, even if another comparison is
+/// requested.
 const REST_FACTOR: u32 = 10;
 
 /// What a member knows of its data, compared with the others'.
@@ -59,7 +65,8 @@ impl ConsistencyStatus {
         conditions.into_iter().all(|(holds, condition)| !holds || condition.allows(action))
     }
 
-    /// The status of the member `id` after a comparison. The results for members that could not be compared stay as they were.
+    /// The status of the member `id` after a comparison. The results for members that could not be compared
+    /// stay as they were.
     fn after(&self, findings: &Findings, id: u64, voters: &[u64], lists_agree: bool) -> ConsistencyStatus {
         let found = findings.differing_from(id);
         let mut differing = &self.differing | &found;
@@ -104,7 +111,8 @@ pub fn suspect(host: &impl LocalMember) {
     }
 }
 
-/// Makes the members that a check has named compare their data. A member that is down does so at its next start. It may never start again, so this member requests the new full backup in its place.
+/// Makes the members that a check has named compare their data. A member that is down does so at its next
+/// start. It may never start again, so this member requests the new full backup in its place.
 pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     if named.contains(&host.id()) {
         suspect(host);
@@ -126,7 +134,9 @@ pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     }
 }
 
-/// Restores the status "diverged" from the data directory, before clients are served. With `--force-new-cluster`, a diverged member gets here only so that the operator can inspect a copy of its data.
+/// Restores the status "diverged" from the data directory, before clients are served. With
+/// `--force-new-cluster`, a diverged member gets here only so that the operator can inspect a copy of its
+/// data.
 pub(crate) fn resume(host: &impl RepairHost, state: &MemberState) {
     let action = if host.settings().force_new_cluster { Action::Inspect } else { Action::Serve };
     // Planted: verdict-forgotten-at-restart.
@@ -161,7 +171,9 @@ fn is_named(host: &impl LocalMember) -> bool {
     raised(host).contains(&host.id())
 }
 
-/// Waits for a reason to compare again: a call of [`suspect`], or a new alarm that names this member, which is all that an etcd leader reports. While a difference is known, a change of the connected voters is a reason too, since they may now form a majority.
+/// Waits for a reason to compare again: a call of [`suspect`], or a new alarm that names this member, which
+/// is all that an etcd leader reports. While a difference is known, a change of the connected voters is a
+/// reason too, since they may now form a majority.
 async fn wait_for_cause(host: &impl RepairHost, was_named: bool) {
     let circumstances = || {
         let ConsistencyStatus { is_diverged, differing, .. } = consistency_status(host);
@@ -199,7 +211,8 @@ async fn review(host: &impl RepairHost) -> bool {
         // `with_files` fails only if the process is exiting.
         log_failure(written.await.unwrap_or(Ok(())));
     }
-    // Another member may have requested a full backup earlier, while this member still led and wrote backups. So a member that has just found itself diverged always requests a new one.
+    // Another member may have requested a full backup earlier, while this member still led and wrote backups.
+    // So a member that has just found itself diverged always requests a new one.
     if after.is_diverged && !(before.is_diverged && host.cluster().backups.differing.contains(&id)) {
         backups::distrust(host, id).await;
     }
@@ -256,7 +269,8 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     *host.phases().comparisons.hashing.lock() += host.now() - began;
     // The other members may not have applied this revision yet.
     host.sleep(RETRY).await;
-    // For the compacted revision, members respond with the hash from before the compaction, or with an error. So the request is then for their current revision, 0.
+    // For the compacted revision, members respond with the hash from before the compaction, or with an error.
+    // So the request is then for their current revision, 0.
     let asked = if own.revision == own.compact_revision { 0 } else { own.revision };
     let mut responses = request_hashes_of(host, asked, |id| host.connected_for(id).is_some()).await;
     if asked == 0 {
@@ -282,7 +296,8 @@ mod tests {
     use super::super::findings::tests::with_hashes;
     use super::*;
 
-    /// The standing of member 1 after comparisons with these hashes of three voters, of which 0 is no response.
+    /// The standing of member 1 after comparisons with these hashes of three voters, of which 0 is no
+    /// response.
     fn after(comparisons: &[[u32; 3]], lists_agree: bool) -> (bool, bool) {
         let next = |consistency_status: ConsistencyStatus, hashes: &[u32; 3]| {
             consistency_status.after(&with_hashes(hashes), 1, &[1, 2, 3], lists_agree)

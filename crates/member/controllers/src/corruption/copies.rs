@@ -1,6 +1,11 @@
 //! Keeps a leader whose data may be damaged from copying it to other members.
 //!
-//! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later comparison, and the two could form a majority against a healthy member. So while the alarm `CORRUPT` names the leader or member 0 (an unknown member), the leader sends no snapshot, and no member is added or promoted. A leader also sends none if its own comparison (`consistency_status`) forbids that. A difference may not be known yet, so the leader compares its data with the other voters' before it sends a snapshot to a new member.
+//! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later
+//! comparison, and the two could form a majority against a healthy member. So while the alarm `CORRUPT` names
+//! the leader or member 0 (an unknown member), the leader sends no snapshot, and no member is added or
+//! promoted. A leader also sends none if its own comparison (`consistency_status`) forbids that. A difference
+//! may not be known yet, so the leader compares its data with the other voters' before it sends a snapshot to
+//! a new member.
 
 use std::sync::atomic::Ordering;
 
@@ -11,17 +16,20 @@ use super::peer_hashes::{hash_at, request_hashes_of};
 use super::{RETRY, consistency_status, raised};
 use crate::{LocalMember, RepairHost};
 
-/// True if the alarm `CORRUPT` names the leader or an unknown member, so that the leader's data may be damaged.
+/// True if the alarm `CORRUPT` names the leader or an unknown member, so that the leader's data may be
+/// damaged.
 pub(crate) fn is_leader_disputed(host: &impl LocalMember) -> bool {
     let raised = raised(host);
     raised.contains(&UNKNOWN_MEMBER) || raised.contains(&host.raft().leader())
 }
 
-/// Whether this leader may send a snapshot to the member `to`. A refusal is delayed, because Raft would request the snapshot again at once.
+/// Whether this leader may send a snapshot to the member `to`. A refusal is delayed, because Raft would
+/// request the snapshot again at once.
 pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
     let cluster = host.cluster();
     let voters = cluster.voters();
-    // In a cluster of two voters, nothing can be committed without the other voter, not even the entry that clears the alarm.
+    // In a cluster of two voters, nothing can be committed without the other voter, not even the entry that
+    // clears the alarm.
     if voters.len() == 2 && voters.contains(&to) {
         return true;
     }
@@ -45,8 +53,8 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
     .await
 }
 
-/// True if a voter has other data than this member, and no majority agrees with this one. The next check of the sums then
-/// compares all data, and raises the alarm.
+/// True if a voter has other data than this member, and no majority agrees with this one. The next check of
+/// the sums then compares all data, and raises the alarm.
 async fn is_undecided(host: &impl RepairHost) -> bool {
     let cluster = host.cluster();
     let mut voters = cluster.voters();

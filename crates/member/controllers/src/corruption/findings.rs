@@ -1,10 +1,11 @@
-//! Collects the results of comparisons between members, and decides which members are damaged. The module does no I/O, so that every case can be tested.
+//! Collects the results of comparisons between members, and decides which members are damaged. The module
+//! does no I/O, so that every case can be tested.
 //!
-//! Every check only records which pairs of members agree and which differ; the leader counts as one member like any
-//! other. One rule then names members, in [`Findings::damaged`]:
+//! Every check only records which pairs of members agree and which differ; the leader counts as one member
+//! like any other. One rule then names members, in [`Findings::damaged`]:
 //!
-//! - A member is damaged if a majority of the voters agree with each other and differ from it. Learners do not count, since
-//!   their data are a copy of the leader's.
+//! - A member is damaged if a majority of the voters agree with each other and differ from it. Learners do
+//!   not count, since their data are a copy of the leader's.
 //! - A difference that names no member names member 0, which stands for the whole cluster, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,13 +36,15 @@ enum Relation {
 /// The results of comparisons of members.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
-    /// The relation of each compared pair, by the lower and the higher member ID. A member differs from itself if two of its own hashes do.
+    /// The relation of each compared pair, by the lower and the higher member ID. A member differs from
+    /// itself if two of its own hashes do.
     pairs: BTreeMap<(u64, u64), Relation>,
     /// The members that have found damage on their own disks.
     self_reported: Ids,
 }
 
-/// The member's own two hashes: the first from before the requests to the others, and the second from after a read round that followed their responses.
+/// The member's own two hashes: the first from before the requests to the others, and the second from after a
+/// read round that followed their responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnHashes {
     pub(crate) first: HashKv,
@@ -108,7 +111,8 @@ impl Findings {
             );
             findings.note(own, own, Relation::Different);
         }
-        // This member has applied all entries that the others had. If one is ahead, either of the two may be damaged.
+        // This member has applied all entries that the others had. If one is ahead, either of the two may be
+        // damaged.
         for (id, response) in hashes(responses) {
             if response.current_revision > current_revision {
                 tracing::warn!(
@@ -133,11 +137,13 @@ impl Findings {
         findings
     }
 
-    /// Compares hashes at one revision. Two hashes that neither confirm nor contradict each other leave no finding.
+    /// Compares hashes at one revision. Two hashes that neither confirm nor contradict each other leave no
+    /// finding.
     fn of_hashes(own: u64, hash: &HashKv, responses: &[PeerHash], if_equal: Relation) -> Findings {
         let mut all = vec![(own, *hash)];
         all.extend(hashes(responses).map(|(id, response)| (id, response.at(hash.revision))));
-        // An etcd member does not report whether its hash is ambiguous. An equal, unambiguous hash of another member shows that it is not.
+        // An etcd member does not report whether its hash is ambiguous. An equal, unambiguous hash of another
+        // member shows that it is not.
         let unambiguous: Vec<HashKv> =
             all.iter().map(|(_, one)| *one).filter(|one| !one.is_ambiguous).collect();
         for (_, one) in &mut all {
@@ -219,7 +225,9 @@ impl Findings {
         self.self_reported.contains(&id)
     }
 
-    /// The members that differ from an agreeing majority of the `voters`. The result also has [`UNKNOWN_MEMBER`] if two members differ, and neither is in the result or already `known` to be damaged.
+    /// The members that differ from an agreeing majority of the `voters`. The result also has
+    /// [`UNKNOWN_MEMBER`] if two members differ, and neither is in the result or already `known` to be
+    /// damaged.
     pub(crate) fn damaged(&self, voters: &[u64], known: &Ids) -> Ids {
         let mut damaged = self.differing();
         damaged.retain(|id| {
@@ -309,7 +317,8 @@ pub(super) mod tests {
         Findings::of_sums(&(1..).zip(states).filter_map(report).collect::<Vec<_>>())
     }
 
-    /// Up to five members and any number of learners among them. Each has one of three states, or does not respond.
+    /// Up to five members and any number of learners among them. Each has one of three states, or does not
+    /// respond.
     #[test]
     fn exactly_the_members_that_differ_from_a_majority_are_named() {
         for members in 1..=5 {
@@ -344,8 +353,8 @@ pub(super) mod tests {
         assert_eq!(periodic(never, never, &[says(2, 7, 0, 10)]), NONE, "a compaction to revision 0");
     }
 
-    /// Each of five voters has one of two hashes of the same empty store, or has keys. Any peer may run etcd, which does not say
-    /// whether it has keys.
+    /// Each of five voters has one of two hashes of the same empty store, or has keys. Any peer may run etcd,
+    /// which does not say whether it has keys.
     #[test]
     fn members_with_an_empty_store_never_differ_from_each_other() {
         const WITH_KEYS: u32 = 2;

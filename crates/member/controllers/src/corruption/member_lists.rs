@@ -1,6 +1,8 @@
 //! Compares the member lists of all members, etcd's included.
 //!
-//! A decision by majority assumes that all members have the same member list. Releases up to 0.6.0 added learners that etcd had refused, and most members of such a cluster can have the same wrong list. So while the lists differ, no alarm names a member, and no repair replaces a member.
+//! A decision by majority assumes that all members have the same member list. Releases up to 0.6.0 added
+//! learners that etcd had refused, and most members of such a cluster can have the same wrong list. So while
+//! the lists differ, no alarm names a member, and no repair replaces a member.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +21,9 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> List<'a> {
     members.into_iter().map(|one| (one.id, one.is_learner, one.peer_urls.iter().collect())).collect()
 }
 
-/// Keeps [`crate::repair::Repairs::other_member_list`] current. The comparison of sums raises an alarm when the lists of Cairn's members differ, so the lists are requested only during an alarm, while a member runs etcd, or while a difference is known. Never returns.
+/// Keeps [`crate::repair::Repairs::other_member_list`] current. The comparison of sums raises an alarm when
+/// the lists of Cairn's members differ, so the lists are requested only during an alarm, while a member runs
+/// etcd, or while a difference is known. Never returns.
 pub(super) async fn monitor(host: &impl RepairHost) {
     loop {
         if !raised(host).is_empty()
@@ -33,7 +37,8 @@ pub(super) async fn monitor(host: &impl RepairHost) {
     }
 }
 
-/// The name of a member that has another list than this member after the same entries. Members that are down or behind are skipped.
+/// The name of a member that has another list than this member after the same entries. Members that are down
+/// or behind are skipped.
 ///
 /// # Errors
 /// A list is different, and no read round shows whether this member is behind.
@@ -61,7 +66,8 @@ async fn differs(host: &impl RepairHost, other: &Member) -> Result<Option<String
         if !is_different(&first.cluster_info) {
             break;
         }
-        // Either member may just be behind. So the other list is requested again between two read rounds, and counts only if this member's list has not changed between them.
+        // Either member may just be behind. So the other list is requested again between two read rounds, and
+        // counts only if this member's list has not changed between them.
         host.linearize().await?;
         let before = host.cluster();
         let current = members::request_current(host, &url).await;

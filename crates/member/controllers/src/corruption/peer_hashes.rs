@@ -16,8 +16,8 @@ pub(crate) struct PeerHash {
     pub(crate) response: Result<RemoteHash, HashError>,
 }
 
-/// The hash at a revision (0 means the current one), and this member's current revision. If a compaction to exactly this
-/// revision was hashed, the result is the hash of the history before it.
+/// The hash at a revision (0 means the current one), and this member's current revision. If a compaction to
+/// exactly this revision was hashed, the result is the hash of the history before it.
 pub async fn hash_at(host: &impl CorruptionHost, revision: i64) -> Result<(HashKv, i64), ReadError> {
     let current = host.store().current_revision();
     match host.store().compacted_hashes().into_iter().find(|kept| kept.revision == revision) {

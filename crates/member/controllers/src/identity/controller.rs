@@ -130,7 +130,8 @@ pub fn admit(host: &impl IdentityHost, greeting: Greeting<'_>, urls: Vec<String>
         (identity.admit(view, greeting), !view.knows(greeting.from), has_met)
     });
     let shared = host.shared_identity();
-    // The peer is recorded even if its request was for another member, which may have replaced this member at its URL.
+    // The peer is recorded even if its request was for another member, which may have replaced this member at
+    // its URL.
     if is_unknown && decision != Err(Refusal::OtherOrigin) {
         shared.unknown_peers.note(greeting.from, urls, has_met, host.now());
     }
@@ -173,7 +174,8 @@ async fn wait_until_only_cluster(host: &impl IdentityHost, limit: Duration) -> R
     Ok(())
 }
 
-/// Waits until no other cluster keeps this member from accepting clients. Each process responds to probes before it sends its own, so of two clusters that start together, at least one detects the other.
+/// Waits until no other cluster keeps this member from accepting clients. Each process responds to probes
+/// before it sends its own, so of two clusters that start together, at least one detects the other.
 pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), ControllerFailure> {
     if !planted::is("judged-before-recovery") {
         machines::wait_until_recovered(host).await;
@@ -186,7 +188,8 @@ pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), Controll
     Ok(())
 }
 
-/// Repeats the checks when the member has caught up and is about to serve. Another cluster may have started during the election.
+/// Repeats the checks when the member has caught up and is about to serve. Another cluster may have started
+/// during the election.
 pub(crate) async fn check_caught_up(host: &impl IdentityHost) -> Result<(), ControllerFailure> {
     outdated::wait_for_unknown_peers(host).await;
     // The time limit is short, because a machine that is switched off has delayed the start once already.
@@ -195,7 +198,8 @@ pub(crate) async fn check_caught_up(host: &impl IdentityHost) -> Result<(), Cont
     Ok(())
 }
 
-/// Runs the identity checks for as long as the member runs. Returns only with a reason why the member must stop.
+/// Runs the identity checks for as long as the member runs. Returns only with a reason why the member must
+/// stop.
 pub(crate) async fn run(host: &impl IdentityHost) -> ControllerFailure {
     let other_cluster = async {
         host.phases().identified.wait().await;

@@ -14,11 +14,13 @@ use crate::joining::ClusterInfo;
 pub struct Probed<'a> {
     /// The responder's cluster ID and member list.
     pub cluster_info: &'a ClusterInfo,
-    /// The state with which the responder's log began. It has the default value unless Cairn knows that the responder was restored.
+    /// The state with which the responder's log began. It has the default value unless Cairn knows that the
+    /// responder was restored.
     pub origin: &'a Origin,
 }
 
-/// What a member has observed. `peer` has already refused requests with another cluster ID or an incompatible version.
+/// What a member has observed. `peer` has already refused requests with another cluster ID or an incompatible
+/// version.
 #[derive(Clone, Copy)]
 pub enum Evidence<'a> {
     /// A peer requests a stream, or posts a message.
@@ -41,7 +43,8 @@ pub enum Evidence<'a> {
     },
     /// The requests that this member has refused lately.
     Refusals,
-    /// A peer has sent a request, and a later linearizable read has shown that this member's log never added it.
+    /// A peer has sent a request, and a later linearizable read has shown that this member's log never added
+    /// it.
     UnknownPeer {
         /// The peer's member list, which has both the peer and this member.
         theirs: &'a ClusterInfo,
@@ -83,11 +86,13 @@ pub enum IdentityDecision {
 pub enum Stop {
     /// A majority was restored from one other state.
     OtherOrigin,
-    /// A majority remembers another directory ID for this member, or presents other IDs than this member remembers.
+    /// A majority remembers another directory ID for this member, or presents other IDs than this member
+    /// remembers.
     OtherDirectory,
     /// The cluster has committed the addition of members that this member does not know.
     Outdated,
-    /// A majority of another cluster runs on the same machines, and that cluster has the higher rank (see `split_brain`).
+    /// A majority of another cluster runs on the same machines, and that cluster has the higher rank (see
+    /// `split_brain`).
     OtherCluster,
     /// A standby has replaced this cluster, which must be fenced.
     Replaced,
@@ -95,7 +100,10 @@ pub enum Stop {
 
 /// Decides what follows from a piece of evidence. The first matching row wins.
 ///
-/// Evidence from a single peer can only refuse that peer, or a restore that has not become a cluster yet. A member stops only on evidence about itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it. A failover needs no majority, because the operator has declared it.
+/// Evidence from a single peer can only refuse that peer, or a restore that has not become a cluster yet. A
+/// member stops only on evidence about itself that a majority confirms: by its refusals, by having committed
+/// a member's addition, or by running without it. A failover needs no majority, because the operator has
+/// declared it.
 #[rustfmt::skip]
 pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> IdentityDecision {
     use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, UnknownPeer};
@@ -143,7 +151,8 @@ impl Conditions<'_> {
         let Conditions { own, view } = self;
         match (own.origin_name(), theirs) {
             (Some(ours), Some(theirs)) => ours == theirs || planted::is("origins-not-compared"),
-            // A member that was added after the restore has a new ID, and so is not among the unconfirmed. If this member has just joined, it knows no members yet.
+            // A member that was added after the restore has a new ID, and so is not among the unconfirmed. If
+            // this member has just joined, it knows no members yet.
             (Some(_), None) if own.origin.state.is_some() && !planted::is("unconfirmed-admitted") => {
                 let is_known =
                     view.cluster.members.is_empty() || view.knows(from) || own.listed.contains_key(&from);
@@ -159,7 +168,8 @@ impl Conditions<'_> {
 
     /// Whether the peer's directory, or this member's, was emptied since the two last connected.
     fn sees_changed_directory(&self, peer: Greeting<'_>) -> bool {
-        // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an even one.
+        // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an
+        // even one.
         let has_changed = |remembered: u64, now: u64| {
             remembered != 0 && remembered != now && now % 2 == 1 && !planted::is("emptied-disk-admitted")
         };
@@ -169,7 +179,9 @@ impl Conditions<'_> {
             || may_mean_us && has_changed(peer.directories.receiver, ids.own)
     }
 
-    /// Whether a probed peer was restored from the same state as this member. The hash alone does not show that, since a peer that was not restored has the same hash at the restored revision. But that peer's log shows this member as started, and the restored log does not show the peer as started.
+    /// Whether a probed peer was restored from the same state as this member. The hash alone does not show
+    /// that, since a peer that was not restored has the same hash at the restored revision. But that peer's
+    /// log shows this member as started, and the restored log does not show the peer as started.
     fn was_restored_with(&self, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
         let Conditions { own, view } = self;
         if theirs.cluster_info.cluster_id != view.cluster_id {
@@ -188,7 +200,8 @@ impl Conditions<'_> {
                 || planted::is("hash-confirms"))
     }
 
-    /// Whether this member has no leader, and a majority of the voters has recent objections for which `counts` is true.
+    /// Whether this member has no leader, and a majority of the voters has recent objections for which
+    /// `counts` is true.
     fn is_refused_by_majority(&self, counts: impl Fn(&Objection) -> bool) -> bool {
         let voters = self.view.cluster.voters();
         let objections = self.own.recent_objections(self.view);
@@ -210,7 +223,9 @@ impl Conditions<'_> {
         })
     }
 
-    /// Whether the cluster of the unknown peers has continued without this member. Those peers may be left from an earlier cluster with the same IDs. So one of them must remember this data directory, or they must be a quorum of their cluster and outnumber this member's voters.
+    /// Whether the cluster of the unknown peers has continued without this member. Those peers may be left
+    /// from an earlier cluster with the same IDs. So one of them must remember this data directory, or they
+    /// must be a quorum of their cluster and outnumber this member's voters.
     fn is_older_than(&self, theirs: &ClusterInfo, has_met: bool, responding: &[u64]) -> bool {
         let ours = self.view.cluster;
         // The peers' list is the older one: `--force-new-cluster` has removed one of its members.

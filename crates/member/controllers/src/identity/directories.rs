@@ -9,12 +9,17 @@ use datadir::{DataDir, MemberState};
 use super::controller::{evaluate, origin, update, with};
 use super::{DirectoryIds, Evidence, IdentityDecision, IdentityHost, Stop};
 
-/// How often a member checks whether a peer that has presented a directory ID has started, so that the ID can be stored.
+/// How often a member checks whether a peer that has presented a directory ID has started, so that the ID can
+/// be stored.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the directory IDs in `state`. If there are none, stores an ID that is derived from the random `number`. `is_new` is true if no leader has written to the member's log, or if the directory has had that number since its creation. Such a directory gets an odd ID, and any other an even one: only an odd ID shows peers that the directory was emptied.
+/// Returns the directory IDs in `state`. If there are none, stores an ID that is derived from the random
+/// `number`. `is_new` is true if no leader has written to the member's log, or if the directory has had that
+/// number since its creation. Such a directory gets an odd ID, and any other an even one: only an odd ID
+/// shows peers that the directory was emptied.
 ///
-/// `--force-new-cluster` gives the directory another ID. The members that it has left behind then do not remember this directory, and so cannot prove it to be outdated.
+/// `--force-new-cluster` gives the directory another ID. The members that it has left behind then do not
+/// remember this directory, and so cannot prove it to be outdated.
 pub fn open_directory_ids(
     dir: &DataDir,
     state: &MemberState,
@@ -32,7 +37,8 @@ pub fn open_directory_ids(
     dir.update(|state| state.identity.directory_ids = Some(ids.clone())).map(|()| ids).unwrap_or_default()
 }
 
-/// Stores the directory IDs of the peers. Returns the reason to stop once a majority of the voters refuses this member.
+/// Stores the directory IDs of the peers. Returns the reason to stop once a majority of the voters refuses
+/// this member.
 pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     loop {
         match evaluate(host, Evidence::Refusals) {
@@ -46,9 +52,11 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
                     host.id()
                 );
             }
-            // Without `--auto-repair`, the member keeps running, refused by all, until the operator restores it.
+            // Without `--auto-repair`, the member keeps running, refused by all, until the operator restores
+            // it.
             IdentityDecision::Stop(Stop::OtherOrigin) if host.settings().auto_repair => {
-                // A member that was restored and has not written since has nothing to lose, since the backup has its data.
+                // A member that was restored and has not written since has nothing to lose, since the backup
+                // has its data.
                 let origin = origin(host);
                 if origin.state.is_none() || host.store().current_revision() > origin.revision {
                     crate::repair::keep_only_copy(host);
@@ -69,7 +77,8 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     }
 }
 
-/// Stores that a peer runs etcd. After a restart, that peer may be unreachable when this member must decide whether etcd has added a learner.
+/// Stores that a peer runs etcd. After a restart, that peer may be unreachable when this member must decide
+/// whether etcd has added a learner.
 async fn remember_etcd(host: &impl IdentityHost) {
     let shared = host.shared_identity();
     if shared.met_etcd.load(Ordering::Relaxed) || host.oldest_etcd().is_none() {
@@ -81,9 +90,11 @@ async fn remember_etcd(host: &impl IdentityHost) {
     }
 }
 
-/// Stores the directory IDs of the peers that have started. Returns true if other presented IDs are still waiting for that.
+/// Stores the directory IDs of the peers that have started. Returns true if other presented IDs are still
+/// waiting for that.
 async fn remember(host: &impl IdentityHost) -> bool {
-    // The peer thread takes the identity lock, so the connections are queried before this task holds that lock.
+    // The peer thread takes the identity lock, so the connections are queried before this task holds that
+    // lock.
     let presented: Vec<u64> = host.shared_identity().lock().presented.keys().copied().collect();
     let connection = |id| (id, host.dials(id).then(|| host.connected_for(id).is_some()));
     let connections: BTreeMap<u64, Option<bool>> = presented.into_iter().map(connection).collect();
@@ -91,7 +102,8 @@ async fn remember(host: &impl IdentityHost) -> bool {
         let has_changed = identity.remember(view, |id| connections.get(&id).copied().unwrap_or(Some(false)));
         (has_changed.then(|| identity.directories().clone()), identity.has_new_peers())
     });
-    // If this member has no ID of its own, the file is not written, since it would keep the next start from creating an ID.
+    // If this member has no ID of its own, the file is not written, since it would keep the next start from
+    // creating an ID.
     if let Some(ids) = changed.filter(|ids| ids.own != 0)
         && let Err(error) = update(host, |state| state.identity.directory_ids = Some(ids)).await
     {

@@ -1,7 +1,8 @@
 //! Keeps the machines of one cluster from running as several.
 //!
-//! A machine that has run alone, or was restored without member flags, is a cluster of one, and has no peer that could refuse it.
-//! So members probe the addresses in their flags, and [`super::decide`] evaluates the responses.
+//! A machine that has run alone, or was restored without member flags, is a cluster of one, and has no peer
+//! that could refuse it. So members probe the addresses in their flags, and [`super::decide`] evaluates the
+//! responses.
 
 use std::time::Duration;
 
@@ -15,10 +16,12 @@ use crate::calls::members::{Description, query};
 use crate::joining::ClusterInfo;
 use crate::waits::{self, Work};
 
-/// The interval at which a member checks whether it has applied its log. It does not grow, since each start waits for it.
+/// The interval at which a member checks whether it has applied its log. It does not grow, since each start
+/// waits for it.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// The addresses to probe: those of `--join`, or else those of `--initial-cluster` if the member has begun without the others.
+/// The addresses to probe: those of `--join`, or else those of `--initial-cluster` if the member has begun
+/// without the others.
 fn addresses(host: &impl IdentityHost) -> Vec<String> {
     let settings = host.settings();
     let cluster = host.cluster();
@@ -53,7 +56,8 @@ pub(crate) fn describe(host: &impl IdentityHost) -> Description {
     }
 }
 
-/// Waits until the only voter has applied its log. After a crash, only the log may show that the member has served, or that its cluster has grown.
+/// Waits until the only voter has applied its log. After a crash, only the log may show that the member has
+/// served, or that its cluster has grown.
 pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     let attempt = || async {
         if addresses(host).is_empty() || host.cluster().voters().len() > 1 {
@@ -67,7 +71,8 @@ pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     waits::retry(host, Work::Start, Backoff::new(RETRY, RETRY), attempt).await;
 }
 
-/// Probes the other machines once, and returns the conflict with another cluster, if any. A serving member skips the probes if it has a leader, and at least as many members run as there are addresses.
+/// Probes the other machines once, and returns the conflict with another cluster, if any. A serving member
+/// skips the probes if it has a leader, and at least as many members run as there are addresses.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let addresses = addresses(host);
     let is_open = host.phases().identified.is_set();
@@ -123,7 +128,8 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
                 );
                 return Some(Conflict::Lost(reason));
             }
-            // The directory is not marked as outdated, since the operator may still have to stop the old cluster.
+            // The directory is not marked as outdated, since the operator may still have to stop the old
+            // cluster.
             IdentityDecision::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
                 return Some(Conflict::Lost(reason()));
             }
@@ -167,7 +173,8 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
     }
 }
 
-/// The advice for a machine that has run as a separate cluster. It shows both revisions, since only the operator knows which data matters.
+/// The advice for a machine that has run as a separate cluster. It shows both revisions, since only the
+/// operator knows which data matters.
 fn advice_after_running_alone(host: &impl IdentityHost, url: &str, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
     let revision = host.store().current_revision();

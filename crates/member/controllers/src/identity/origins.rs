@@ -1,4 +1,5 @@
-//! In a restored cluster, finds out which peers were restored from the same state, and stores the result. Until then such a peer is *unconfirmed*, and is refused if it presents no origin, as etcd does.
+//! In a restored cluster, finds out which peers were restored from the same state, and stores the result.
+//! Until then such a peer is *unconfirmed*, and is refused if it presents no origin, as etcd does.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -59,7 +60,8 @@ async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
     }
 }
 
-/// Whether a peer has this member's data at the restored revision, as far as compactions leave that comparable.
+/// Whether a peer has this member's data at the restored revision, as far as compactions leave that
+/// comparable.
 async fn has_restored_data(host: &impl IdentityHost, id: u64, url: &str) -> bool {
     let revision = origin(host).revision;
     match hashes::request(host, url, id, None, revision).await {

@@ -1,9 +1,14 @@
-//! Stops a member that serves from an outdated member list, such as an image from the time when it was the only voter.
+//! Stops a member that serves from an outdated member list, such as an image from the time when it was the
+//! only voter.
 //!
-//! Such a member elects itself, and Raft ignores the real leader as an unknown peer. But a member starts only after its addition is committed. So if a peer has sent a request, and a later linearizable read shows that the peer was never added, there are two clusters. That holds whatever their terms are, and also while the other cluster has no leader.
+//! Such a member elects itself, and Raft ignores the real leader as an unknown peer. But a member starts only
+//! after its addition is committed. So if a peer has sent a request, and a later linearizable read shows that
+//! the peer was never added, there are two clusters. That holds whatever their terms are, and also while the
+//! other cluster has no leader.
 //!
-//! The peer may itself be left from an earlier cluster with the same IDs, so [`super::decide`] judges its member list. An
-//! outdated member never follows the others: it counts as damaged, and the file `member/outdated` keeps it from starting again.
+//! The peer may itself be left from an earlier cluster with the same IDs, so [`super::decide`] judges its
+//! member list. An outdated member never follows the others: it counts as damaged, and the file
+//! `member/outdated` keeps it from starting again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,7 +61,9 @@ impl UnknownPeers {
     }
 }
 
-/// Marks the directory as outdated for a reason that no repair can remove. Without the mark, a supervisor could restart this member successfully while the other cluster restarts. Returns the reason, with the instructions for removing the mark.
+/// Marks the directory as outdated for a reason that no repair can remove. Without the mark, a supervisor
+/// could restart this member successfully while the other cluster restarts. Returns the reason, with the
+/// instructions for removing the mark.
 pub(super) fn refuse_starts(host: &impl IdentityHost, reason: &str) -> String {
     let reason = format!(
         "{reason}. To keep this machine's data instead, stop the other cluster for good and delete {}",
@@ -91,7 +98,8 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     reason
 }
 
-/// Delays a restarted member before it serves. The only voter needs no peer to serve, so it gives unknown peers the time to connect. Never returns if the member is outdated.
+/// Delays a restarted member before it serves. The only voter needs no peer to serve, so it gives unknown
+/// peers the time to connect. Never returns if the member is outdated.
 pub(super) async fn wait_for_unknown_peers(host: &impl IdentityHost) {
     let has_served = host.cluster().members.get(&host.id()).is_some_and(|own| !own.client_urls.is_empty());
     if host.raft().is_alone() && has_served && !host.settings().lone_start_delay.is_zero() {

@@ -1,4 +1,5 @@
-//! Detects a second cluster on the same machines, and decides which of the two must stop. [`super::decide`] uses these conditions.
+//! Detects a second cluster on the same machines, and decides which of the two must stop. [`super::decide`]
+//! uses these conditions.
 //!
 //! Both clusters compute the same [`Rank`] from the same responses, so exactly one of them stops.
 
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::View;
 use crate::calls::members::Description;
 
-/// The time in service after which a cluster counts as established. A younger one may only have booted before the other.
+/// The time in service after which a cluster counts as established. A younger one may only have booted before
+/// the other.
 const SETTLED: Duration = Duration::from_secs(60);
 
 /// What a process reports about itself in response to a probe. etcd reports no such status.
@@ -46,7 +48,8 @@ pub struct Machine<'a> {
     pub is_open: bool,
 }
 
-/// The rank of a cluster. Of two clusters on the same machines, the lower one stops. The fields are compared in this order.
+/// The rank of a cluster. Of two clusters on the same machines, the lower one stops. The fields are compared
+/// in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     has_data: bool,
@@ -65,7 +68,9 @@ struct Rank {
 }
 
 impl Rank {
-    /// The rank of the cluster to which the processes `side` belong. Unless one of the two clusters was restored, the longer history counts for more than an earlier start: a member must restart when its cluster grows, and a machine that was only tried out may start first.
+    /// The rank of the cluster to which the processes `side` belong. Unless one of the two clusters was
+    /// restored, the longer history counts for more than an earlier start: a member must restart when its
+    /// cluster grows, and a machine that was only tried out may start first.
     fn of(side: &[&Description], has_quorum: bool, is_after_restore: bool) -> Rank {
         let serves_for = side.iter().filter_map(|one| serves_for(one)).max();
         let is_settled = has_quorum && serves_for >= Some(SETTLED);
@@ -91,7 +96,8 @@ impl Rank {
     }
 }
 
-/// For how long a process has served. A process without a status, such as etcd, would never stop by itself, so it counts as having served forever.
+/// For how long a process has served. A process without a status, such as etcd, would never stop by itself,
+/// so it counts as having served forever.
 fn serves_for(process: &Description) -> Option<Duration> {
     process.status.as_ref().map_or(Some(Duration::MAX), |status| status.serves_for)
 }
@@ -101,7 +107,9 @@ fn voters(process: &Description) -> usize {
 }
 
 impl Machine<'_> {
-    /// True if the other process and this member were started for the same machines. An unrelated server may have got one of the addresses, and a promoted standby may have the flags of the machines that it has left.
+    /// True if the other process and this member were started for the same machines. An unrelated server may
+    /// have got one of the addresses, and a promoted standby may have the flags of the machines that it has
+    /// left.
     pub(super) fn is_related(&self, view: View<'_>, is_newly_restored: bool) -> bool {
         let (Some(ours), Some(theirs)) = (&self.own.machines, &self.theirs.machines) else {
             return is_newly_restored && self.has_join;
@@ -145,7 +153,8 @@ impl Machine<'_> {
             > Rank::of(&ours, has_quorum, is_after_restore)
     }
 
-    /// True if the other cluster serves, and ignores this member because this member's cluster has no quorum. As soon as a quorum returns, both clusters would accept writes.
+    /// True if the other cluster serves, and ignores this member because this member's cluster has no quorum.
+    /// As soon as a quorum returns, both clusters would accept writes.
     pub(super) fn overlooks_this_member(&self, view: View<'_>) -> bool {
         self.is_open && self.serves() && !self.our_side(view).1
     }
@@ -171,7 +180,9 @@ impl Machine<'_> {
         self.responding.iter().filter(is_with_them).collect()
     }
 
-    /// Whether `other` belongs to another cluster. Machines that have run with default flags have the same cluster ID and the same member ID, and so have all restores without member flags. They differ only by the address of that member. A directory that etcd has used has lost its origin.
+    /// Whether `other` belongs to another cluster. Machines that have run with default flags have the same
+    /// cluster ID and the same member ID, and so have all restores without member flags. They differ only by
+    /// the address of that member. A directory that etcd has used has lost its origin.
     fn is_other_cluster(&self, view: View<'_>, other: &Description) -> bool {
         let lists = |id: u64, urls: &[String]| {
             let mut members = other.cluster_info.members.iter();

@@ -1,6 +1,10 @@
 //! Fences a cluster whose standby has replaced it in a failover.
 //!
-//! Each member stores the URLs of its replicas in the file `standbys`, and probes the replicas that have stopped reporting. A promoted replica presents the failover that its operator has declared ([`backup::Failover`]). The fence is the same as in a planned promotion ([`apply::Lineage`]), so `cairn replica promote --revert` lifts it, and the lineage keeps it from being raised twice for one failover.
+//! Each member stores the URLs of its replicas in the file `standbys`, and probes the replicas that have
+//! stopped reporting. A promoted replica presents the failover that its operator has declared
+//! ([`backup::Failover`]). The fence is the same as in a planned promotion ([`apply::Lineage`]), so
+//! `cairn replica promote --revert` lifts it, and the lineage keeps it from being raised twice for one
+//! failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -135,7 +139,8 @@ async fn raise_fence(
     if decision(false) == IdentityDecision::Admit {
         return None;
     }
-    // The fence needs a quorum. Clients are refused from now on, so that no write gets ahead of the fence when a quorum returns.
+    // The fence needs a quorum. Clients are refused from now on, so that no write gets ahead of the fence
+    // when a quorum returns.
     *host.shared_identity().standbys.replaced_by.lock() = Some(url.to_owned());
     host.follow_failover();
     let replaced = format!("the standby at {url} has replaced this cluster in a failover");
@@ -146,10 +151,12 @@ async fn raise_fence(
         tty::shell::quoted(url)
     );
     let is_current = host.raft().leader() != 0 && host.linearize().await.is_ok();
-    // The fence number is read before the decision, so that a revert after the decision invalidates the proposal.
+    // The fence number is read before the decision, so that a revert after the decision invalidates the
+    // proposal.
     let cluster = host.cluster();
     if let IdentityDecision::Stop(_) = decision(is_current) {
-        // Only a member that is known to run etcd prevents the fence. A member that does not respond must not keep two clusters writing.
+        // Only a member that is known to run etcd prevents the fence. A member that does not respond must not
+        // keep two clusters writing.
         let mut others = keep_history::request_all(host).await.into_iter();
         if let Some(Err(CapabilityError::RunsEtcd(name))) =
             others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_))))

@@ -152,8 +152,8 @@ fn unknown_peers_stop_only_an_outdated_member() {
     assert!(!stops(1, &[2], 3, true, &[3]), "a forced cluster");
 }
 
-/// The running processes of a cluster, from words such as `restored voters=3 running=2 serves=100`. They are on the machines from
-/// `first` on. All clusters of one kind have the same IDs.
+/// The running processes of a cluster, from words such as `restored voters=3 running=2 serves=100`. They are
+/// on the machines from `first` on. All clusters of one kind have the same IDs.
 fn side(words: &str, first: u64) -> Vec<Description> {
     let number = |name: &str| words.split(' ').find_map(|word| word.strip_prefix(name)?.parse::<u64>().ok());
     let voters = number("voters=").unwrap_or(1);

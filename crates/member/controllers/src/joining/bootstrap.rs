@@ -1,20 +1,31 @@
-//! Decides which machines bootstrap a cluster and which join it, where all machines have the same command line. The machines that bootstrap it are its *initial members*.
+//! Decides which machines bootstrap a cluster and which join it, where all machines have the same command
+//! line. The machines that bootstrap it are its *initial members*.
 //!
 //! [`decide`] uses one round of probes:
 //!
 //! - A member of a cluster that has served clients responds: join that cluster.
-//! - A former member responds, which is a replica since its cluster moved to other machines: become a replica too.
-//! - Every address of `--join` responds, and no machine there has data: the first machines bootstrap the cluster.
+//! - A former member responds, which is a replica since its cluster moved to other machines: become a replica
+//!   too.
+//! - Every address of `--join` responds, and no machine there has data: the first machines bootstrap the
+//!   cluster.
 //! - Anything else: wait and probe again.
 //!
-//! An entry without a port means port 2380. On a machine with another peer port that is a guess, since a second cluster may run on
-//! the same hosts. Such a machine waits, and does not enter a cluster that it has found only by a guess.
+//! An entry without a port means port 2380. On a machine with another peer port that is a guess, since a
+//! second cluster may run on the same hosts. Such a machine waits, and does not enter a cluster that it has
+//! found only by a guess.
 //!
-//! The cluster cannot split. All initial members write the same first entries under the same IDs, because both follow from the command line, so a machine that bootstraps later creates the same cluster. Only an initial member that has voted, loses its disk and bootstraps again could break that. But then another machine has data, and either responds or is missing, and no machine bootstraps while an address does not respond. So the first start needs all machines, and a quorum is enough from then on.
+//! The cluster cannot split. All initial members write the same first entries under the same IDs, because
+//! both follow from the command line, so a machine that bootstraps later creates the same cluster. Only an
+//! initial member that has voted, loses its disk and bootstraps again could break that. But then another
+//! machine has data, and either responds or is missing, and no machine bootstraps while an address does not
+//! respond. So the first start needs all machines, and a quorum is enough from then on.
 //!
-//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines could find different states. It then serves alone, and the others join it. If there are no backups, it bootstraps, and the other initial members do so once they see that.
+//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines
+//! could find different states. It then serves alone, and the others join it. If there are no backups, it
+//! bootstraps, and the other initial members do so once they see that.
 //!
-//! One unsafe case is left, as in etcd: a disk that is lost after its member's first vote, and before all initial members know that the cluster serves.
+//! One unsafe case is left, as in etcd: a disk that is lost after its member's first vote, and before all
+//! initial members know that the cluster serves.
 
 use std::collections::BTreeSet;
 
@@ -109,7 +120,8 @@ pub(crate) enum Decision {
     Wait(String),
 }
 
-/// Decides what a machine without data does next. `probes` has one result for each address, and `cluster_id` is the ID of the cluster that the initial members would bootstrap.
+/// Decides what a machine without data does next. `probes` has one result for each address, and `cluster_id`
+/// is the ID of the cluster that the initial members would bootstrap.
 pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Decision {
     let serving = probes.iter().filter_map(Probe::member).filter(|cluster_info| cluster_info.has_served());
     let serving: BTreeSet<u64> = serving.map(|cluster_info| cluster_info.cluster_id).collect();
@@ -142,8 +154,9 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
     }
 }
 
-/// Whether the cluster that was `found` at a guessed address is the one that the operator means. That is so if a guessed address
-/// leads to this machine too, as behind a port mapping, or if that cluster has a member at this machine's address.
+/// Whether the cluster that was `found` at a guessed address is the one that the operator means. That is so
+/// if a guessed address leads to this machine too, as behind a port mapping, or if that cluster has a member
+/// at this machine's address.
 fn is_guess_confirmed(own: &Applicant, found: &Probe, probes: &[Probe]) -> bool {
     let members = found.member().map_or(&[][..], |cluster_info| &cluster_info.members);
     let confirms = |url: &String| {
@@ -190,7 +203,8 @@ fn initial_member_names(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> R
                 ));
             }
             Probe::Member(cluster_info) => {
-                // A member that has just started may not have read all initial members from its log yet. Without their names this machine would write other first entries.
+                // A member that has just started may not have read all initial members from its log yet.
+                // Without their names this machine would write other first entries.
                 let initial_member =
                     cluster_info.members.iter().find(|member| member.peer_urls.contains(url));
                 let too_early = || format!("{url} has just started, and has not loaded its member list yet");
@@ -292,7 +306,8 @@ mod tests {
             }
         }
 
-        /// The result of a probe. DNS may not resolve the address, or resolve it to the other machine with this name.
+        /// The result of a probe. DNS may not resolve the address, or resolve it to the other machine with
+        /// this name.
         fn probe(&mut self, address: usize, calm: bool) -> Probe {
             if !calm && self.rng.one_in(3) {
                 return Probe::Unreachable;

@@ -6,7 +6,9 @@ use crate::calls::members::{PROBE_TIMEOUT, query};
 use crate::calls::{Signing, Transport};
 use crate::start::StepResult;
 
-/// Decides on `read`, the result of [`backup::own_backups`]. Backups that cannot be read may have data, so they prevent the bootstrap too. The exception is a machine that starts late, when its cluster already serves. `peer_urls` are those of the other initial members of `cluster_id`.
+/// Decides on `read`, the result of [`backup::own_backups`]. Backups that cannot be read may have data, so
+/// they prevent the bootstrap too. The exception is a machine that starts late, when its cluster already
+/// serves. `peer_urls` are those of the other initial members of `cluster_id`.
 pub async fn check_backups(
     read: Result<Option<String>, backup::Error>,
     cluster_id: u64,

@@ -1,10 +1,12 @@
 //! What the leader does for machines that join, and for learners.
 //!
-//! A machine without data that has the name or an address of a dead member replaces it: the leader removes the dead member
-//! first and then adds a learner, so no quorum ever grows by a member without data. It replaces one member at a time, and
-//! only while the others are a quorum.
+//! A machine without data that has the name or an address of a dead member replaces it: the leader removes
+//! the dead member first and then adds a learner, so no quorum ever grows by a member without data. It
+//! replaces one member at a time, and only while the others are a quorum.
 //!
-//! An empty disk never returns under the ID of a member that may have voted or acknowledged entries, since Raft relies on a member remembering both. So only the process that was added last, and repeats its request because the response was lost, gets the same ID twice.
+//! An empty disk never returns under the ID of a member that may have voted or acknowledged entries, since
+//! Raft relies on a member remembering both. So only the process that was added last, and repeats its request
+//! because the response was lost, gets the same ID twice.
 
 use std::time::Duration;
 
@@ -57,7 +59,8 @@ impl From<ChangeError> for JoinRequestError {
     }
 }
 
-/// The state of the admissions and repairs that this member decides as leader. The lock allows one decision at a time.
+/// The state of the admissions and repairs that this member decides as leader. The lock allows one decision
+/// at a time.
 #[derive(Debug, Default)]
 pub struct Joins(pub(crate) Mutex<Decisions>);
 
@@ -82,7 +85,8 @@ pub async fn admit(
     leader: &impl MembershipHost,
     request: &JoinRequest,
 ) -> Result<Vec<Member>, JoinRequestError> {
-    // The decision holds only in this term: the next leader may admit another machine while this member still waits.
+    // The decision holds only in this term: the next leader may admit another machine while this member still
+    // waits.
     let term = Some(raft::Term(leader.raft().term()));
     if !leader.raft().is_leader() {
         return Err(JoinRequestError::NotLeader);
@@ -132,9 +136,11 @@ pub async fn admit(
     Ok(members)
 }
 
-/// Admits a machine only as a member that was already added with its address, and has never started. Any other machine is refused with the message `why`. Returns the member list.
+/// Admits a machine only as a member that was already added with its address, and has never started. Any
+/// other machine is refused with the message `why`. Returns the member list.
 ///
-/// If there is a leader, only the leader should get this request. But the machine may be the one that the quorum lacks, so without a leader any member may admit it.
+/// If there is a leader, only the leader should get this request. But the machine may be the one that the
+/// quorum lacks, so without a leader any member may admit it.
 ///
 /// # Errors
 /// No such member exists, or another machine has joined as that member.
@@ -190,7 +196,8 @@ enum Admission {
     Refuse(String),
 }
 
-/// Decides on a request to join. `added` is the learner that was already added for the requesting process. `connected_for` returns for how long a member has been connected, or None if it is not.
+/// Decides on a request to join. `added` is the learner that was already added for the requesting process.
+/// `connected_for` returns for how long a member has been connected, or None if it is not.
 fn decide_admission(
     cluster: &Cluster,
     request: &JoinRequest,
@@ -247,7 +254,8 @@ fn decide_admission(
                 "machines join one at a time, and member {id:x} is still joining{advice}"
             ));
         }
-        // The limit is checked here, so that the former member is not removed for an addition that would fail.
+        // The limit is checked here, so that the former member is not removed for an addition that would
+        // fail.
         let other_learners =
             Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
         if other_learners.len() >= learners.limit {
@@ -285,7 +293,8 @@ fn disconnected_advice(
     dead.map(advise).collect()
 }
 
-/// The command that removes a member, in backticks. It has the ID if the command or a shell could misread the name.
+/// The command that removes a member, in backticks. It has the ID if the command or a shell could misread the
+/// name.
 pub fn removal(cluster: &Cluster, id: u64) -> String {
     let is_clear = |name: &String| {
         name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -336,7 +345,8 @@ fn learner_that_has_caught_up(leader: &impl MembershipHost) -> Option<u64> {
     (is_there && has_caught_up(peer.matched.0, status.stable.0)).then_some(id)
 }
 
-/// Whether a learner may become a voter. `learner` is its match index, and `leader` is the leader's last index.
+/// Whether a learner may become a voter. `learner` is its match index, and `leader` is the leader's last
+/// index.
 pub fn has_caught_up(learner: u64, leader: u64) -> bool {
     // Planted: promote-too-early.
     u128::from(learner) * 100 >= u128::from(leader) * u128::from(CAUGHT_UP_PERCENT)

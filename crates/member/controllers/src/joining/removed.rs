@@ -1,7 +1,9 @@
-//! `--rejoin-token`: how the data directory of a removed member joins again, as when a StatefulSet shrinks and grows.
+//! `--rejoin-token`: how the data directory of a removed member joins again, as when a StatefulSet shrinks
+//! and grows.
 //!
-//! The token names one deployment of a directory, such as a pod. A removal holds for the deployment that was the member, however
-//! often its process restarts. A later deployment joins as a new member, and a machine without a token stays removed.
+//! The token names one deployment of a directory, such as a pod. A removal holds for the deployment that was
+//! the member, however often its process restarts. A later deployment joins as a new member, and a machine
+//! without a token stays removed.
 //!
 //! | when | what |
 //! |---|---|
@@ -11,7 +13,9 @@
 //! | it is admitted | it sets the old data aside |
 //! | it has caught up, and its cluster has removed that ID | it deletes the old data |
 //!
-//! Every other start runs the old member. So the directory never bootstraps a cluster, and a member that only believed itself removed continues. Data of another cluster, such as the one before all other disks were lost, may be the last copy, and is kept.
+//! Every other start runs the old member. So the directory never bootstraps a cluster, and a member that only
+//! believed itself removed continues. Data of another cluster, such as the one before all other disks were
+//! lost, may be the last copy, and is kept.
 
 use datadir::{DataDir, Error, MemberState};
 use futures_util::future::join_all;
@@ -44,7 +48,8 @@ pub fn predecessor(state: &MemberState, token: &str) -> Option<u64> {
     state.distrust.removed.filter(|_| !token.is_empty() && is_new)
 }
 
-/// True if a cluster serves at the other addresses of `--join`, and none of its members there lists the member `id`.
+/// True if a cluster serves at the other addresses of `--join`, and none of its members there lists the
+/// member `id`.
 pub async fn is_confirmed(network: &impl Transport, settings: &ControllerSettings, id: u64) -> bool {
     let mut probes = Vec::new();
     for url in &settings.join {
@@ -58,7 +63,8 @@ pub async fn is_confirmed(network: &impl Transport, settings: &ControllerSetting
         && serving().flat_map(|cluster_info| &cluster_info.members).all(|member| member.id != id)
 }
 
-/// Records the token of a member that has caught up, and deletes the data of its predecessors in this cluster.
+/// Records the token of a member that has caught up, and deletes the data of its predecessors in this
+/// cluster.
 pub(crate) async fn settle(host: &impl IdentityHost) {
     let token = host.settings().rejoin_token.clone();
     if token.is_empty() {

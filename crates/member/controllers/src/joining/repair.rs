@@ -1,6 +1,8 @@
-//! The leader's part of a repair: a member with damaged data is removed, and returns as a learner without that data.
+//! The leader's part of a repair: a member with damaged data is removed, and returns as a learner without
+//! that data.
 //!
-//! In the diagram, F is the former, damaged member, and S is its *successor*: the new member ID for the same machine. The *place* of a request is the member, or the reserved successor, that the request stands for.
+//! In the diagram, F is the former, damaged member, and S is its *successor*: the new member ID for the same
+//! machine. The *place* of a request is the member, or the reserved successor, that the request stands for.
 //!
 //! ```text
 //! damaged member              leader                                      log
@@ -11,18 +13,22 @@
 //!                             S has caught up, and F was a voter        ► promote S
 //! ```
 //!
-//! The state of a repair is in the log ([`apply::Repair`]), so any leader continues it ([`continue_repairs`]). [`decide`] is a
-//! function of that state and of what the leader has just observed. Its rules:
+//! The state of a repair is in the log ([`apply::Repair`]), so any leader continues it
+//! ([`continue_repairs`]). [`decide`] is a function of that state and of what the leader has just observed.
+//! Its rules:
 //!
 //! - One repair runs at a time, until its member has the role that it had.
-//! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged and up to date,
-//!   because the cluster loses a working vote.
-//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was emptied bootstraps the
-//!   cluster again under the same IDs, and the member that it has never seen has the only copy of the data.
+//! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged
+//!   and up to date, because the cluster loses a working vote.
+//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was
+//!   emptied bootstraps the cluster again under the same IDs, and the member that it has never seen has the
+//!   only copy of the data.
 //! - No member is removed while the member lists differ: it may be the only one with the right list.
-//! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory cannot.
+//! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory
+//!   cannot.
 //! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
-//! - A repair that cannot continue raises the alarm [`apply::REPAIR_BLOCKED`], which is cleared when its cause is gone.
+//! - A repair that cannot continue raises the alarm [`apply::REPAIR_BLOCKED`], which is cleared when its
+//!   cause is gone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -76,7 +82,8 @@ pub struct Grant {
     pub successor: Member,
     /// All members.
     pub members: Vec<Member>,
-    /// Whether the successor is to be promoted. None if the log has no such record, because the operator or an earlier release added the successor.
+    /// Whether the successor is to be promoted. None if the log has no such record, because the operator or
+    /// an earlier release added the successor.
     pub gets_vote: Option<bool>,
 }
 
@@ -87,7 +94,8 @@ pub enum RepairError {
     NotLeader,
     /// The repair is not possible now, for this reason.
     Blocked(String),
-    /// The repair will never be granted, because the data belongs to a removed member. The text is for the operator.
+    /// The repair will never be granted, because the data belongs to a removed member. The text is for the
+    /// operator.
     Removed(String),
 }
 
@@ -110,7 +118,8 @@ impl From<ChangeError> for RepairError {
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     term: Term,
-    /// The last index of the log when a removal had an unknown outcome. Nothing is decided until that index is applied.
+    /// The last index of the log when a removal had an unknown outcome. Nothing is decided until that index
+    /// is applied.
     unsettled: Index,
     /// Blocked repairs, by member.
     waiting: BTreeMap<u64, Waiting>,
@@ -265,7 +274,8 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
              of that member's data, or the URL is outdated and needs `cairn member update`",
             urls.join(",")
         );
-        // A member that cannot be repaired may exit as soon as it has reported why, and so no longer responds.
+        // A member that cannot be repaired may exit as soon as it has reported why, and so no longer
+        // responds.
         return match (place, &request.obstacle) {
             (Place::Taken(_), Some(obstacle)) if !is_connected => Decision::Wait(id, obstacle.clone()),
             _ => Decision::Refuse(RepairError::Blocked(reason)),
@@ -423,7 +433,8 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
     Err(RepairError::Blocked("an earlier membership change is not applied yet".to_owned()))
 }
 
-/// Queries the process at the requester's peer URLs, and all connected members. Returns their conditions by peer URL.
+/// Queries the process at the requester's peer URLs, and all connected members. Returns their conditions by
+/// peer URL.
 async fn request_conditions(
     leader: &impl RepairHost,
     request: &RepairRequest,
@@ -473,7 +484,8 @@ fn matched(status: &raft::Status, id: u64) -> Index {
     status.peers.iter().find(|peer| peer.id.0 == id).map_or(Index(0), |peer| peer.matched)
 }
 
-/// Performs the next step of the unfinished repair, and clears alarms whose cause is gone, if `leader` leads. Call it every second or two. Returns true if a repair is in progress.
+/// Performs the next step of the unfinished repair, and clears alarms whose cause is gone, if `leader` leads.
+/// Call it every second or two. Returns true if a repair is in progress.
 pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     if !leader.raft().is_leader()
         || leader.cluster().unfinished_repair().is_none() && blocked(leader).is_empty()
@@ -506,7 +518,8 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
         }
         Some(successor) => {
             memory.waiting.remove(&id);
-            // The successor publishes its name, and so counts as started, only after it has compared its data with the others'.
+            // The successor publishes its name, and so counts as started, only after it has compared its data
+            // with the others'.
             if successor.has_started() && has_caught_up(matched(&status, id).0, status.stable.0) {
                 // The next call retries it.
                 let _ = promote_as_leader(leader, id).await;

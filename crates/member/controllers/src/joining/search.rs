@@ -33,7 +33,8 @@ pub async fn probe(network: &impl Transport, url: &str) -> Probe {
 /// The cluster of a machine that had no data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterToJoin {
-    /// No cluster exists yet, and the machine bootstraps it together with the others. The value has the names of all initial members, in the order of their addresses.
+    /// No cluster exists yet, and the machine bootstraps it together with the others. The value has the names
+    /// of all initial members, in the order of their addresses.
     Bootstrap(Vec<String>),
     /// The cluster exists, and has added this machine as a learner.
     Joined {
@@ -46,7 +47,9 @@ pub enum ClusterToJoin {
     Moved(Vec<String>),
 }
 
-/// Probes the addresses of `--join` until the cluster is found or can be bootstrapped. `cluster_id` is the ID of the cluster that the initial members would bootstrap. `peer_urls` are used if this machine is at none of the addresses.
+/// Probes the addresses of `--join` until the cluster is found or can be bootstrapped. `cluster_id` is the ID
+/// of the cluster that the initial members would bootstrap. `peer_urls` are used if this machine is at none
+/// of the addresses.
 pub async fn find_cluster(
     applicant: &Applicant,
     cluster_id: u64,
@@ -84,7 +87,8 @@ pub async fn find_cluster(
     }
 }
 
-/// Requests a repair once from the leader of the cluster `cluster_id`. `addresses` are peer URLs of members, whose member lists lead to the other members.
+/// Requests a repair once from the leader of the cluster `cluster_id`. `addresses` are peer URLs of members,
+/// whose member lists lead to the other members.
 ///
 /// # Errors
 /// The repair is not granted. Without a leader that is [`RepairError::Blocked`].

@@ -1,11 +1,14 @@
-//! At each tick, measures for how long this member has been blocked by its disks, its runtimes or the network. `engine` derives the consequences, such as declining the leadership, and this module logs and publishes them.
+//! At each tick, measures for how long this member has been blocked by its disks, its runtimes or the
+//! network. `engine` derives the consequences, such as declining the leadership, and this module logs and
+//! publishes them.
 
 use engine::{Stall, Waits};
 
 use crate::MembershipHost;
 use crate::waits::{self, Work};
 
-/// The number of election timeouts after which a warning is logged that no peer can connect. A slow name server delays connections for less.
+/// The number of election timeouts after which a warning is logged that no peer can connect. A slow name
+/// server delays connections for less.
 const UNREACHABLE_WARNING: u64 = 15;
 
 /// The state of the checks, which the clock thread owns.
@@ -64,7 +67,9 @@ impl Fitness {
         waits::report(host, Work::Apply, cause.as_ref().map(|cause| cause as _));
     }
 
-    /// Returns the number of ticks for which no peer could connect to this member. A member with a stale peer URL works through the connections that it opens itself. But followers could not forward lease renewals to it, so it must not lead.
+    /// Returns the number of ticks for which no peer could connect to this member. A member with a stale peer
+    /// URL works through the connections that it opens itself. But followers could not forward lease renewals
+    /// to it, so it must not lead.
     fn check_reachability(&mut self, host: &impl MembershipHost) -> u64 {
         let limit = host.settings().election_ticks();
         let before = self.unreachable_ticks;
@@ -82,7 +87,8 @@ impl Fitness {
     }
 }
 
-/// The consequences of the times for which this member has been blocked. The wait for the WAL is measured now, and the others at the last tick.
+/// The consequences of the times for which this member has been blocked. The wait for the WAL is measured
+/// now, and the others at the last tick.
 pub fn stall(host: &impl MembershipHost) -> Stall {
     let settings = host.settings();
     let timeouts = host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout);

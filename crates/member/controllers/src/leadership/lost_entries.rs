@@ -1,8 +1,9 @@
 //! The record that this member has lost entries, which keeps it from voting across restarts.
 //!
 //! Raft notices the loss and gets the entries again from the leader ([`raft::Raft::recovery`]). The file
-//! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with committed
-//! entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise exits with the reason.
+//! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with
+//! committed entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise
+//! exits with the reason.
 
 use std::sync::Arc;
 
@@ -54,7 +55,8 @@ pub(crate) fn resume(state: &MemberState, node: &mut Node) {
     }
 }
 
-/// Stores a change of Raft's recovery state. This blocks Raft for a sync, which delays nothing at the start of a recovery, and happens once at its end.
+/// Stores a change of Raft's recovery state. This blocks Raft for a sync, which delays nothing at the start
+/// of a recovery, and happens once at its end.
 pub fn record(dir: &DataDir, leader_state: &LeaderState, recovery: Option<Recovery>) {
     let recorded = dir.update(|state| state.distrust.has_lost_entries = recovery.is_some());
     let failure = match (recovery, recorded) {

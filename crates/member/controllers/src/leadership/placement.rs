@@ -1,7 +1,9 @@
-//! Moves the leadership to the member that reaches the most voters, and its quorum fastest. A leader without the key of the
-//! backups moves it to a member that has the key.
+//! Moves the leadership to the member that reaches the most voters, and its quorum fastest. A leader without
+//! the key of the backups moves it to a member that has the key.
 //!
-//! The leader *polls* the voters for their measurements, and gives their [`ranking`](super::ranking) to Raft. Raft chooses every successor by that ranking: at a stop or a removal, for a stalled disk or damaged data, and for the transfers that this module starts.
+//! The leader *polls* the voters for their measurements, and gives their [`ranking`](super::ranking) to Raft.
+//! Raft chooses every successor by that ranking: at a stop or a removal, for a stalled disk or damaged data,
+//! and for the transfers that this module starts.
 
 use std::time::Duration;
 
@@ -36,7 +38,8 @@ pub struct Placement {
     syncs: Mutex<(usize, [Option<Duration>; SYNC_SAMPLES])>,
     /// The backoff state that the previous leader has sent.
     pub(crate) appointment: Mutex<Option<Appointment>>,
-    /// The voters that reached no quorum at the last poll, or lacked the key of the backups. They are skipped as preferred leaders, since they would have to resign again.
+    /// The voters that reached no quorum at the last poll, or lacked the key of the backups. They are skipped
+    /// as preferred leaders, since they would have to resign again.
     pub(super) cut_off: Mutex<Vec<u64>>,
     /// Notified when a link is bad, which starts a poll at once.
     bad_link: Notify,
@@ -56,7 +59,8 @@ fn links(host: &impl MembershipHost) -> impl Iterator<Item = (u64, Quality)> {
     host.cluster().voters().into_iter().filter(|id| *id != host.id()).map(|id| (id, host.link_quality(id)))
 }
 
-/// Starts a poll if this member leads and has a bad link. The clock thread calls it at each tick, so that an idle leader needs no timer for its links.
+/// Starts a poll if this member leads and has a bad link. The clock thread calls it at each tick, so that an
+/// idle leader needs no timer for its links.
 pub(super) fn tick(host: &impl MembershipHost) {
     if links(host).map(|(_, quality)| quality).min() == Some(Quality::Bad) && host.raft().is_leader() {
         host.leadership().placement.bad_link.notify_waiters();
@@ -86,7 +90,8 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
     }
 }
 
-/// Polls the voters when this member becomes the leader, and then periodically. While a link is bad or a member is unfit, each poll follows the last one at once.
+/// Polls the voters when this member becomes the leader, and then periodically. While a link is bad or a
+/// member is unfit, each poll follows the last one at once.
 pub(crate) async fn run(host: &impl RepairHost) {
     let mut leader = host.leadership().watch_leader();
     let mut term_state = TermState::default();
@@ -114,20 +119,23 @@ pub(crate) async fn run(host: &impl RepairHost) {
 #[derive(Default)]
 struct TermState {
     term: u64,
-    /// The number of the [`INTERVAL`] in which the last regular poll ran. `syncs` is the count of WAL syncs at that time.
+    /// The number of the [`INTERVAL`] in which the last regular poll ran. `syncs` is the count of WAL syncs
+    /// at that time.
     interval: Option<u64>,
     syncs: usize,
     gains: Gains,
     escapes: Escapes,
     /// True while a link is bad or a member is unfit, so that the next poll follows at once.
     is_alert: bool,
-    /// The number of bad links that the leader has had throughout its term. An operator who chose this leader has accepted them.
+    /// The number of bad links that the leader has had throughout its term. An operator who chose this leader
+    /// has accepted them.
     accepted_faults: usize,
     /// When the leader last had at least `accepted_faults` bad links. A link may fail intermittently.
     accepted_at: Duration,
     /// The last index of the log at the last poll.
     last_index: u64,
-    /// The number of consecutive regular polls in which another voter had the key of the backups, and this member did not.
+    /// The number of consecutive regular polls in which another voter had the key of the backups, and this
+    /// member did not.
     polls_without_key: u64,
 }
 
@@ -171,13 +179,15 @@ impl TermState {
             if self.polls_without_key > 1 && self.polls_without_key.is_power_of_two() {
                 move_to_key_holder(host, &poll).await;
             } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
-                // This transfer needs a cluster without etcd members, since such a member would not have reported that the operator chose this leader.
+                // This transfer needs a cluster without etcd members, since such a member would not have
+                // reported that the operator chose this leader.
                 self.move_to_faster(host, &poll, faster).await;
             }
         }
     }
 
-    /// Transfers the leadership to one of the `better` connected members, over a good link. A leader that commits nothing, because it has no good links to a quorum, resigns.
+    /// Transfers the leadership to one of the `better` connected members, over a good link. A leader that
+    /// commits nothing, because it has no good links to a quorum, resigns.
     async fn leave_bad_link(
         &mut self,
         host: &impl RepairHost,
@@ -202,7 +212,8 @@ impl TermState {
             host.engine().inbox().call(move |raft| raft.resign(NodeId(to)));
         }
         match membership::transfer(host, to).await {
-            // The successor may be distant, so it gets the shortest delay, and returns the leadership soon after the link has healed.
+            // The successor may be distant, so it gets the shortest delay, and returns the leadership soon
+            // after the link has healed.
             Ok(()) => placement::appoint(host, to, Patience::FIRST, self.escapes.count).await,
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
         }
@@ -229,7 +240,8 @@ impl TermState {
         }
     }
 
-    /// Collects the reports of all connected voters. Also returns whether a voter runs etcd, or a release that sends no reports.
+    /// Collects the reports of all connected voters. Also returns whether a voter runs etcd, or a release
+    /// that sends no reports.
     async fn poll(&self, host: &impl RepairHost) -> (VoterPoll, bool) {
         // The check for lag costs a wake-up, so it runs only when a transfer is likely.
         let mut committed = 0;
@@ -266,7 +278,8 @@ impl TermState {
     }
 }
 
-/// Transfers the leadership to a voter with the key of the backups, so that backups continue. This overrides the operator's choice and the latencies.
+/// Transfers the leadership to a voter with the key of the backups, so that backups continue. This overrides
+/// the operator's choice and the latencies.
 async fn move_to_key_holder(host: &impl RepairHost, poll: &VoterPoll) {
     let holders = poll.key_holders().filter(|id| poll.link(host.id(), *id) >= Quality::Uncertain);
     let Some(to) = successor(host, holders.collect()).filter(|_| !planted::is("leader-without-key-stays"))

@@ -1,4 +1,5 @@
-//! `--preferred-leaders`: translates the names to member IDs for Raft. A leader leaves out the members that it knows to be cut off.
+//! `--preferred-leaders`: translates the names to member IDs for Raft. A leader leaves out the members that
+//! it knows to be cut off.
 
 use apply::Cluster;
 use raft::NodeId;
@@ -45,7 +46,8 @@ impl PreferredLeaders {
     }
 }
 
-/// The IDs of the members with this name. An empty name matches none, since members that have not started have that name.
+/// The IDs of the members with this name. An empty name matches none, since members that have not started
+/// have that name.
 fn ids_of<'a>(cluster: &'a Cluster, name: &'a str) -> impl Iterator<Item = NodeId> + 'a {
     let named = cluster.members.values().filter(move |member| !name.is_empty() && member.name == name.trim());
     named.map(|member| NodeId(member.id))

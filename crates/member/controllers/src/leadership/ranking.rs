@@ -1,9 +1,13 @@
-//! Ranks the voters as leaders: first by the number of voters that they reach, and then by the time in which they would commit a write. A voter that lacks the key of the backups comes after those that have it, and never gets the leadership for its latency.
+//! Ranks the voters as leaders: first by the number of voters that they reach, and then by the time in which
+//! they would commit a write. A voter that lacks the key of the backups comes after those that have it, and
+//! never gets the leadership for its latency.
 //!
-//! The leader polls the voters for their [`Report`]s. A member has a *gain* if it would be a better leader than the present one, and a *move* is a leadership transfer for that reason. [`Gains`] decides on moves to a faster member, and [`Escapes`] on moves away from a bad link.
+//! The leader polls the voters for their [`Report`]s. A member has a *gain* if it would be a better leader
+//! than the present one, and a *move* is a leadership transfer for that reason. [`Gains`] decides on moves to
+//! a faster member, and [`Escapes`] on moves away from a bad link.
 //!
-//! All times are the shortest of several samples, so queues and a busy CPU hardly count. A link has one time for both of its ends,
-//! so every leader computes the same ranking.
+//! All times are the shortest of several samples, so queues and a busy CPU hardly count. A link has one time
+//! for both of its ends, so every leader computes the same ranking.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -52,12 +56,14 @@ pub(super) struct VoterPoll {
     pub(super) voters: Vec<u64>,
     pub(super) connected: Vec<u64>,
     pub(super) reports: BTreeMap<u64, Report>,
-    /// True if the leader has not synced since the last poll. Its sync time is then ignored, so that a few slow syncs before an idle period do not count as lasting.
+    /// True if the leader has not synced since the last poll. Its sync time is then ignored, so that a few
+    /// slow syncs before an idle period do not count as lasting.
     pub(super) is_idle: bool,
 }
 
 impl VoterPoll {
-    /// The voters, best first. A voter that is down keeps its place, because it may be back when a successor is needed.
+    /// The voters, best first. A voter that is down keeps its place, because it may be back when a successor
+    /// is needed.
     pub(super) fn ranking(&self) -> Vec<u64> {
         let mut voters = self.voters.clone();
         voters.sort_by_key(|id| {
@@ -99,7 +105,8 @@ impl VoterPoll {
         self.reach(id, Quality::Unsteady) >= majority(self.voters.len())
     }
 
-    /// The members that certainly reach a quorum, and more voters than the leader. A fault of a follower affects all links to it alike, and so gives no member a gain.
+    /// The members that certainly reach a quorum, and more voters than the leader. A fault of a follower
+    /// affects all links to it alike, and so gives no member a gain.
     pub(super) fn better_connected(&self) -> Vec<u64> {
         let needed = majority(self.voters.len()).max(self.reach(self.leader, Quality::Unsteady) + 1);
         let fit = self.reports.values().filter(|report| report.is_fit).map(|report| report.member);
@@ -109,7 +116,8 @@ impl VoterPoll {
         fit.filter(|id| self.reach(*id, least) >= needed).collect()
     }
 
-    /// The time until an entry of the leader `id` is on its own disk and on those of a quorum. None if too few links are known.
+    /// The time until an entry of the leader `id` is on its own disk and on those of a quorum. None if too
+    /// few links are known.
     pub(super) fn commit_time(&self, id: u64) -> Option<Duration> {
         let others = self.connected.iter().filter(|other| **other != id);
         let response = |other: &u64| Some(self.round_trip(id, *other)?.saturating_add(self.sync(*other)));
@@ -124,7 +132,8 @@ impl VoterPoll {
         measured(one, other).into_iter().chain(measured(other, one)).min()
     }
 
-    /// The sync time of the voter `id`, in microseconds. A voter without a report counts as having the slowest disk.
+    /// The sync time of the voter `id`, in microseconds. A voter without a report counts as having the
+    /// slowest disk.
     fn sync(&self, id: u64) -> u64 {
         let slowest = || self.reports.values().max_by_key(|report| report.sync);
         self.reports.get(&id).or_else(slowest).map_or(0, |report| report.sync)
@@ -156,7 +165,9 @@ impl Patience {
     /// The patience of a leader that the operator has chosen, which never moves for latency.
     pub(crate) const UNLIMITED: Patience = Patience(u64::MAX);
 
-    /// The patience of the next leader, which grows with each move: ten minutes, four hours, four days. A leader cannot know whether its machine has become slow, or whether leading would saturate any member's link or disk. In the second case, the growth stops the moves.
+    /// The patience of the next leader, which grows with each move: ten minutes, four hours, four days. A
+    /// leader cannot know whether its machine has become slow, or whether leading would saturate any member's
+    /// link or disk. In the second case, the growth stops the moves.
     pub(super) fn after_move(self) -> Patience {
         Patience(self.0.saturating_mul(24))
     }
@@ -198,9 +209,11 @@ impl Gains {
 /// Decides when a leader with a bad link transfers the leadership to a better connected member.
 #[derive(Debug, Default)]
 pub(super) struct Escapes {
-    /// The number of recent moves and attempts, also those of earlier leaders. Each quadruples the wait for the next one, since the fault may follow the leadership.
+    /// The number of recent moves and attempts, also those of earlier leaders. Each quadruples the wait for
+    /// the next one, since the fault may follow the leadership.
     pub(super) count: u32,
-    /// The number of polls with a gain since the leader's links were last all good. `last_gain` is the time of the last such poll.
+    /// The number of polls with a gain since the leader's links were last all good. `last_gain` is the time
+    /// of the last such poll.
     polls: u64,
     last_gain: Option<Duration>,
 }
@@ -209,7 +222,8 @@ impl Escapes {
     /// The time without a gain after which earlier moves are forgotten.
     const CALM: Duration = Duration::from_secs(600);
 
-    /// The number of polls before a move to a much slower member, so that a brief outage of a link does not slow all clients.
+    /// The number of polls before a move to a much slower member, so that a brief outage of a link does not
+    /// slow all clients.
     const FOR_SLOWER: u64 = 4;
 
     /// Adds the result of a poll. Returns the better connected members, if their gain has lasted long enough.
@@ -222,7 +236,8 @@ impl Escapes {
         if !better.is_empty() {
             (self.polls, *last_gain) = (self.polls + 1, now);
         } else if poll.reach(poll.leader, Quality::Good) == poll.voters.len() {
-            // Only good links reset the count. A flapping link has a new connection after each outage, and so is only uncertain.
+            // Only good links reset the count. A flapping link has a new connection after each outage, and so
+            // is only uncertain.
             self.polls = 0;
         }
         let needed = |id: &u64| {

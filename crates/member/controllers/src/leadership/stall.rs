@@ -1,6 +1,8 @@
 //! Detects a disk that does not respond to the WAL.
 //!
-//! A blocked write cannot be cancelled, only observed: the WAL thread records when it begins to write and when it is done. A leader whose disk does not respond transfers its leadership (see `engine::Node`). This file measures the wait, and logs it for the operator.
+//! A blocked write cannot be cancelled, only observed: the WAL thread records when it begins to write and
+//! when it is done. A leader whose disk does not respond transfers its leadership (see `engine::Node`). This
+//! file measures the wait, and logs it for the operator.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -11,11 +11,12 @@ use crate::MembershipHost;
 /// The time after a start in which a member may shorten its first election timeout (etcd's number).
 const TICK_ADVANCE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The number of ticks that are left of the shortened election timeout. A leader sends a heartbeat on a new connection within one tick.
+/// The number of ticks that are left of the shortened election timeout. A leader sends a heartbeat on a new
+/// connection within one tick.
 const REMAINING_TICKS: u64 = 3;
 
-/// The state of the thread that ticks. An idle member ticks as often as a busy one: every skipped heartbeat would shorten the
-/// pause that the cluster tolerates without an election.
+/// The state of the thread that ticks. An idle member ticks as often as a busy one: every skipped heartbeat
+/// would shorten the pause that the cluster tolerates without an election.
 pub struct Ticker {
     last: Duration,
     may_advance: bool,
@@ -39,14 +40,16 @@ impl Ticker {
         (self.last + host.settings().heartbeat).saturating_sub(host.now())
     }
 
-    /// The tick of a replica, which has no Raft. It fails the requests that were forwarded to a leader that is now lost.
+    /// The tick of a replica, which has no Raft. It fails the requests that were forwarded to a leader that
+    /// is now lost.
     pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
         self.last = Clock::now(host);
         engine::tick(host, false);
         host.leadership().wal_wait.report(self.last, super::stall(host).wal_hangs);
     }
 
-    /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call [`engine::drive`] afterwards.
+    /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call
+    /// [`engine::drive`] afterwards.
     pub fn tick(&mut self, host: &(impl MembershipHost + engine::Host)) {
         let now = Clock::now(host);
         let settings = host.settings();
@@ -59,7 +62,9 @@ impl Ticker {
     }
 }
 
-/// Shortens the first election timeout. A starting member receives a heartbeat within a tick or two of being connected, so if none arrives, there is no leader to wait for. Returns true if the timeout was shortened, or need not be.
+/// Shortens the first election timeout. A starting member receives a heartbeat within a tick or two of being
+/// connected, so if none arrives, there is no leader to wait for. Returns true if the timeout was shortened,
+/// or need not be.
 fn advance_clock(host: &impl MembershipHost) -> bool {
     if host.raft().leader() != 0 || host.raft().is_alone() || host.now() > TICK_ADVANCE_WINDOW {
         return true;

@@ -34,8 +34,9 @@ pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
     timeout_error(since, elected, host.settings().election_timeout, lost)
 }
 
-/// Transfers the leadership before this member stops, so that the others need not wait for an election timeout. It lasts one
-/// election timeout at most. A follower declines the leadership instead, since it could neither pass it on nor write a last backup.
+/// Transfers the leadership before this member stops, so that the others need not wait for an election
+/// timeout. It lasts one election timeout at most. A follower declines the leadership instead, since it could
+/// neither pass it on nor write a last backup.
 pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
     if host.raft().is_alone() {
         // This member will lead again, and continue with these lease times.
@@ -86,12 +87,15 @@ async fn transfer_to_successor(host: &impl MembershipHost) {
     );
 }
 
-/// The candidates for a transfer. Raft counts a member as active until an election timeout after its last message, so on its own it could choose a member that has just stopped.
+/// The candidates for a transfer. Raft counts a member as active until an election timeout after its last
+/// message, so on its own it could choose a member that has just stopped.
 pub(crate) fn connected_voters(host: &impl MembershipHost) -> Vec<NodeId> {
     host.cluster().voters().into_iter().filter(|id| host.connected_for(*id).is_some()).map(NodeId).collect()
 }
 
-/// The error for a request that was proposed at `since` and has timed out. `elected` is when this member became leader: if that was soon after `since`, the request may have been lost with the previous leader. `lost` is true if there is no connection to the leader or to a quorum.
+/// The error for a request that was proposed at `since` and has timed out. `elected` is when this member
+/// became leader: if that was soon after `since`, the request may have been lost with the previous leader.
+/// `lost` is true if there is no connection to the leader or to a quorum.
 fn timeout_error(
     since: Duration,
     elected: Option<Duration>,

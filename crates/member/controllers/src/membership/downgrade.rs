@@ -1,8 +1,8 @@
 //! Downgrades: from a cluster's version to the one below it.
 //!
-//! The replicated state has the target of a downgrade. During one, the leader lowers the version that all members use
-//! (see `versions`), members of the target version may join or replace newer ones, and the downgrade ends when all
-//! members run it.
+//! The replicated state has the target of a downgrade. During one, the leader lowers the version that all
+//! members use (see `versions`), members of the target version may join or replace newer ones, and the
+//! downgrade ends when all members run it.
 
 use api::error::Error as Etcd;
 use api::membershippb::DowngradeInfoSetRequest;
@@ -29,7 +29,8 @@ pub enum DowngradeError {
     Rejected(Rejection),
 }
 
-/// Checks whether a downgrade to `target` (`major.minor`, with anything after it) could start. Returns the cluster version.
+/// Checks whether a downgrade to `target` (`major.minor`, with anything after it) could start. Returns the
+/// cluster version.
 pub async fn validate(member: &impl LocalMember, target: &str) -> Result<String, DowngradeError> {
     let target = parse_target(target)?;
     // etcd checks this before its read round.
@@ -47,8 +48,8 @@ pub async fn enable(member: &impl LocalMember, target: &str) -> Result<String, D
     cluster_version(member)
 }
 
-/// Cancels the downgrade, so that the cluster version rises again to that of its members. Returns the current cluster version.
-/// Without a downgrade it succeeds too, as in etcd 3.7.
+/// Cancels the downgrade, so that the cluster version rises again to that of its members. Returns the current
+/// cluster version. Without a downgrade it succeeds too, as in etcd 3.7.
 pub async fn cancel(member: &impl LocalMember) -> Result<String, DowngradeError> {
     member.linearize().await.map_err(DowngradeError::Failed)?;
     if is_enabled(&member.cluster()) || versions::is_kept(&member.cluster()) {

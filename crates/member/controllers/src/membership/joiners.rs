@@ -1,4 +1,5 @@
-//! Checks the permission and the flags for a machine's request to join, and for the promotion of learners. [`crate::joining`] then makes the decisions.
+//! Checks the permission and the flags for a machine's request to join, and for the promotion of learners.
+//! [`crate::joining`] then makes the decisions.
 
 use api::access::{self, AccessDecision, Route};
 use apply::Member;
@@ -46,7 +47,8 @@ pub(crate) async fn admit(
     crate::joining::admit_expected(host, &request, &why).await
 }
 
-/// Promotes learners once they have caught up, while this member leads. Does nothing without `--auto-promote`.
+/// Promotes learners once they have caught up, while this member leads. Does nothing without
+/// `--auto-promote`.
 pub(crate) async fn promote_learners(host: &impl MembershipHost) {
     if host.settings().auto_promote {
         crate::joining::promote_learners(host).await;

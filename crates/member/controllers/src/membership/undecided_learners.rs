@@ -1,6 +1,8 @@
-//! Queries the other members about an [undecided](apply::UndecidedConfChanges) learner: an addition in the log that etcd may have rejected when it applied the entry. All members must apply the entry as etcd did.
+//! Queries the other members about an [undecided](apply::UndecidedConfChanges) learner: an addition in the
+//! log that etcd may have rejected when it applied the entry. All members must apply the entry as etcd did.
 //!
-//! This is the only place where applying an entry depends on the network. The thread "apply" waits for [`query`], and then calls [`decide`].
+//! This is the only place where applying an entry depends on the network. The thread "apply" waits for
+//! [`query`], and then calls [`decide`].
 //!
 //! Servers that join at the same time, as under k3s and Talos, leave such entries behind.
 //!
@@ -32,12 +34,13 @@ pub trait PeerPrograms: IdentityHost {
     /// The URLs of the connected peers that run Cairn.
     fn urls_of_active_cairns(&self) -> Vec<String>;
 
-    /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does not know it.
+    /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does
+    /// not know it.
     fn removal_probe(&self, id: u64) -> Request<Bytes>;
 }
 
-/// The first response of an etcd member, or else of a member of Cairn that has applied the entry. It gives up after some seconds, since
-/// applying must not wait for an etcd that may never return.
+/// The first response of an etcd member, or else of a member of Cairn that has applied the entry. It gives up
+/// after some seconds, since applying must not wait for an etcd that may never return.
 pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Option<Evidence> {
     // Members that have never started are skipped, since their machines may not exist yet.
     let cluster = host.cluster();
@@ -49,7 +52,8 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     if let Some(evidence) = first(requests).await {
         return Some(evidence);
     }
-    // A leader that applies an entry of its own term is the first to apply it, and must not wait for a silent member.
+    // A leader that applies an entry of its own term is the first to apply it, and must not wait for a silent
+    // member.
     let is_late = crate::backups::leading_term(host.engine()).is_none();
     let cairns = if is_late { host.urls_of_active_cairns() } else { Vec::new() };
     let cluster_id = host.engine().cluster_id();
@@ -59,7 +63,8 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     first(requests).await
 }
 
-/// The evidence by which the entry is applied: the `response` from [`query`], or else the learner limit that etcd would have with this member's flags.
+/// The evidence by which the entry is applied: the `response` from [`query`], or else the learner limit that
+/// etcd would have with this member's flags.
 pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>) -> Evidence {
     let evidence = response.unwrap_or_else(|| match host.oldest_etcd() {
         // A repair may exceed the limit if its leader knows of no etcd, and all members of Cairn must agree.
@@ -67,7 +72,8 @@ pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>
         // etcd 3.5 has no flag for the limit, and always allows one learner.
         Some((3, ..=5, _)) => Evidence::Limit(1),
         Some(_) => Evidence::Limit(host.settings().max_learners),
-        // A Cairn leader with these flags proposes no entry that exceeds this limit. Planted: restart-forgets-etcd.
+        // A Cairn leader with these flags proposes no entry that exceeds this limit. Planted:
+        // restart-forgets-etcd.
         None if may_have_silent_etcd(host) && !planted::is("restart-forgets-etcd") => {
             Evidence::Limit(host.settings().learner_limit())
         }
@@ -84,7 +90,8 @@ pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>
     evidence
 }
 
-/// Whether an etcd peer from before this member's restart may still be a member, although it has not connected since. Peers with a stored directory ID are excluded, because only Cairn presents such an ID.
+/// Whether an etcd peer from before this member's restart may still be a member, although it has not
+/// connected since. Peers with a stored directory ID are excluded, because only Cairn presents such an ID.
 fn may_have_silent_etcd(host: &impl PeerPrograms) -> bool {
     if !host.shared_identity().met_etcd.load(Ordering::Relaxed) {
         return false;
@@ -104,7 +111,8 @@ async fn first<F: Future<Output = Option<Evidence>>>(mut requests: FuturesUnorde
     }
 }
 
-/// Whether the etcd member at `url` has added, removed or never seen the `learner`. None unless an etcd member of this cluster responds there.
+/// Whether the etcd member at `url` has added, removed or never seen the `learner`. None unless an etcd
+/// member of this cluster responds there.
 async fn query_etcd(host: &impl PeerPrograms, url: &str, learner: u64) -> Option<Evidence> {
     let first = members::query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await?;
     if first.process.is_some() || first.cluster_info.cluster_id != host.engine().cluster_id() {

@@ -1,10 +1,12 @@
 //! The cluster's version: the highest one that all members support.
 //!
-//! The leader asks the others for their versions, and proposes the cluster's. A new cluster gets its version with its
-//! first leader. It rises once the last member was upgraded, and falls only in a downgrade. Members older than the
-//! cluster's version may not take part.
+//! The leader asks the others for their versions, and proposes the cluster's. A new cluster gets its version
+//! with its first leader. It rises once the last member was upgraded, and falls only in a downgrade. Members
+//! older than the cluster's version may not take part.
 //!
-//! So no older etcd can join after a rise. A cluster that came from etcd therefore keeps its version until the log records that no downgrade is wanted, which `cairn migrate finish` and `etcdctl downgrade cancel` write. Until then, its members can be rolled back to their former etcd.
+//! So no older etcd can join after a rise. A cluster that came from etcd therefore keeps its version until
+//! the log records that no downgrade is wanted, which `cairn migrate finish` and `etcdctl downgrade cancel`
+//! write. Until then, its members can be rolled back to their former etcd.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -93,8 +95,8 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
             Some(delay) => _ = clock::timeout(host, delay, leader.changed()).await,
             None => _ = leader.changed().await,
         }
-        // A leader begins once the first entry of its term is applied: only then does it know what earlier leaders
-        // proposed.
+        // A leader begins once the first entry of its term is applied: only then does it know what earlier
+        // leaders proposed.
         if !host.raft().is_leader() || !host.engine().shared().lessor.lock().is_primary() {
             continue;
         }
@@ -168,7 +170,8 @@ fn server_version(response: &Option<Versions>) -> Option<Version> {
     Version::parse(&response.as_ref()?.etcdserver)
 }
 
-/// The versions of all members by ID; none for those that do not respond. No request is sent to the member `own`.
+/// The versions of all members by ID; none for those that do not respond. No request is sent to the member
+/// `own`.
 async fn request_all(
     transport: &impl Transport,
     cluster: &Cluster,
@@ -243,8 +246,8 @@ pub fn refuses(cluster_version: Option<&str>) -> Option<String> {
     })
 }
 
-/// True if this member can join a running cluster: it supports the version of at least one other member, and of all
-/// that respond.
+/// True if this member can join a running cluster: it supports the version of at least one other member, and
+/// of all that respond.
 pub async fn is_compatible(transport: &impl Transport, cluster: &Cluster, own: u64, limit: Duration) -> bool {
     let responses = request_all(transport, cluster, own, limit).await;
     let others = cluster.members.values().filter(|other| other.id != own);
@@ -264,7 +267,8 @@ fn compatible<'a>(others: impl Iterator<Item = Option<&'a Versions>>, is_downgra
     let mut found = false;
     for versions in others.flatten() {
         let Some(cluster) = Version::parse(&versions.etcdcluster) else {
-            // A new cluster has no version until its leader has asked all members. It gets none above that of any member.
+            // A new cluster has no version until its leader has asked all members. It gets none above that of
+            // any member.
             found |= Version::parse(&versions.etcdserver).is_some_and(|server| known.contains(&server));
             continue;
         };

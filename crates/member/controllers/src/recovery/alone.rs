@@ -1,10 +1,14 @@
 //! Makes a member the only member of its cluster, with all entries of its log.
 //!
-//! All entries of the log count as committed: the WAL records the commit index late, and no other member is left that knows whether a write was acknowledged. As in etcd, entries that remove all other members are appended as committed too.
+//! All entries of the log count as committed: the WAL records the commit index late, and no other member is
+//! left that knows whether a write was acknowledged. As in etcd, entries that remove all other members are
+//! appended as committed too.
 //!
-//! An alarm `CORRUPT` for a difference between members is cleared with their removal, unless it names this member.
+//! An alarm `CORRUPT` for a difference between members is cleared with their removal, unless it names this
+//! member.
 //!
-//! An unfinished repair is cancelled: if this member was removed for a repair, it becomes a member again, and a successor that is reserved for another member is dropped.
+//! An unfinished repair is cancelled: if this member was removed for a repair, it becomes a member again, and
+//! a successor that is reserved for another member is dropped.
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
@@ -19,7 +23,8 @@ use super::{apply_all, flush};
 use crate::ControllerSettings;
 use crate::startup::{StartupError, StoredMember};
 
-/// Applies all entries of a member, and appends the entries that make it the only member. If its cluster has an incarnation, `incarnation` replaces it.
+/// Applies all entries of a member, and appends the entries that make it the only member. If its cluster has
+/// an incarnation, `incarnation` replaces it.
 pub(super) fn alone(
     settings: &ControllerSettings,
     backend: &Backend,
@@ -71,7 +76,8 @@ pub(super) fn alone(
     let hard_state = HardState { term, commit: last, ..recovered.hard_state };
     wal.append(Some(&hard_state), &entries).and_then(|()| wal.sync())?;
     if was_removed {
-        // A replay of the log would not undo the removal, so the store must be durable before any client is served.
+        // A replay of the log would not undo the removal, so the store must be durable before any client is
+        // served.
         apply_all(backend, machine, &entries)?;
         flush(backend)?;
     }
@@ -96,7 +102,8 @@ pub(super) fn removes(entry: &Entry, id: u64) -> bool {
         if change.r#type == Some(ConfChangeType::ConfChangeRemoveNode.into()) && change.node_id == Some(id))
 }
 
-/// The configuration changes that leave `id` as the only member. It first becomes a voter if it is none, because the last voter cannot be removed. Then all other members are removed.
+/// The configuration changes that leave `id` as the only member. It first becomes a voter if it is none,
+/// because the last voter cannot be removed. Then all other members are removed.
 fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
     let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
         id: None,
@@ -105,7 +112,8 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
         context,
     };
     let own = cluster.members.get(&id);
-    // The successor from this member's repair may have its address, and has to be removed before this member is added again.
+    // The successor from this member's repair may have its address, and has to be removed before this member
+    // is added again.
     let takes_address = |other: &&Other| {
         own.is_none()
             && other.is_learner

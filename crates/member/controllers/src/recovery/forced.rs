@@ -1,8 +1,12 @@
 //! `--force-new-cluster`, for a cluster that has lost its quorum for good.
 //!
-//! A forced start that may have lost writes raises the revision, so that no revision is used twice. The removal of the other members is in the WAL, and the raised revision in the store, so a crash can leave only one of the two. So a [`Raise`] is recorded before both, and removed after both. Any start of a cluster's only member that finds it raises the revision.
+//! A forced start that may have lost writes raises the revision, so that no revision is used twice. The
+//! removal of the other members is in the WAL, and the raised revision in the store, so a crash can leave
+//! only one of the two. So a [`Raise`] is recorded before both, and removed after both. Any start of a
+//! cluster's only member that finds it raises the revision.
 //!
-//! No log entry contains the raise. A member that joins later has no entries, and so gets the raised revision in a snapshot.
+//! No log entry contains the raise. A member that joins later has no entries, and so gets the raised revision
+//! in a snapshot.
 
 use apply::recovery::{RecoveryDecision, RecoveryFacts, RecoveryKind, Surviving};
 use backend::Backend;
@@ -35,7 +39,8 @@ pub fn facts(settings: &ControllerSettings, state: &MemberState, stored: &Stored
     }
 }
 
-/// Copies the entries that only the survivors have. Unless the decision is to stop, then makes the member the only one of its cluster, with `incarnation` if the cluster has one. [`raise_revision`] must follow.
+/// Copies the entries that only the survivors have. Unless the decision is to stop, then makes the member the
+/// only one of its cluster, with `incarnation` if the cluster has one. [`raise_revision`] must follow.
 ///
 /// If a cluster has continued without this member, the function returns before it copies or changes anything.
 pub async fn force(
@@ -55,7 +60,8 @@ pub async fn force(
     }
     let mut raise = state.operations.raise.unwrap_or_default();
     raise.highest = survivors.iter().map(|one| one.reach().revision).fold(raise.highest, i64::max);
-    // The raise is recorded first, because once the entries are in the log, nothing else shows that the log had lacked them.
+    // The raise is recorded first, because once the entries are in the log, nothing else shows that the log
+    // had lacked them.
     let mut is_recorded = !facts.has_every_write || planted::is("loss-unrecorded");
     let keep = |batch: Batch<'_>| {
         if batch.shows_loss && !std::mem::replace(&mut is_recorded, true) {
@@ -79,7 +85,8 @@ pub async fn force(
     Ok(compared)
 }
 
-/// Raises the revision if a forced start has left that to do, and returns true. The data must be opened again then.
+/// Raises the revision if a forced start has left that to do, and returns true. The data must be opened again
+/// then.
 pub fn raise_revision(
     dir: &DataDir,
     (backend, stored): (&Backend, &mut StoredMember),

@@ -1,4 +1,5 @@
-//! The member list of a stopped member, including the configuration changes in its WAL that it has not applied.
+//! The member list of a stopped member, including the configuration changes in its WAL that it has not
+//! applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,8 @@ pub struct Members {
     pub own: Vec<String>,
     /// The peer URLs of the other members that may run, by ID.
     pub others: BTreeMap<u64, Vec<String>>,
-    /// True if this member is a voter, with at most one other, whichever of the uncommitted entries take effect. It then has every acknowledged write.
+    /// True if this member is a voter, with at most one other, whichever of the uncommitted entries take
+    /// effect. It then has every acknowledged write.
     pub is_in_every_quorum: bool,
 }
 
@@ -48,7 +50,8 @@ impl Members {
             }
         }
         let own = urls.remove(&stored.id).unwrap_or_default();
-        // If the only peer has never started, it has no writes, and is left out. Its addition has cost the quorum, and another forced start is the remedy.
+        // If the only peer has never started, it has no writes, and is left out. Its addition has cost the
+        // quorum, and another forced start is the remedy.
         let publishes =
             |entry: &raft::Entry| api::raft_request::decode(&*entry.data).ok()?.cluster_member_attr_set;
         if let [&id] = Vec::from_iter(urls.keys())[..]

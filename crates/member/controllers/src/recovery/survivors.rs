@@ -1,9 +1,14 @@
-//! Compares the local log with the logs that have survived elsewhere, and copies the entries that it lacks. A *survivor* is a timeline of the backups, a member or a replica.
+//! Compares the local log with the logs that have survived elsewhere, and copies the entries that it lacks. A
+//! *survivor* is a timeline of the backups, a member or a replica.
 //!
-//! All survivors are read in the same way, starting at the last committed request of the local log. Indexes and terms repeat in a cluster that was restored or bootstrapped again, but a request has a random ID. So a common request proves a common history, and a different request at the same index disproves it. A survivor whose log begins too late for either counts only if its index and revision are consistent with the local ones.
+//! All survivors are read in the same way, starting at the last committed request of the local log. Indexes
+//! and terms repeat in a cluster that was restored or bootstrapped again, but a request has a random ID. So a
+//! common request proves a common history, and a different request at the same index disproves it. A survivor
+//! whose log begins too late for either counts only if its index and revision are consistent with the local
+//! ones.
 //!
-//! Committed entries always replace uncommitted ones. Among uncommitted ones Raft's order of logs decides, since a write can be
-//! acknowledged before any survivor knows that it is committed.
+//! Committed entries always replace uncommitted ones. Among uncommitted ones Raft's order of logs decides,
+//! since a write can be acknowledged before any survivor knows that it is committed.
 
 use apply::recovery::{RecoveryDecision, RecoveryFacts, Surviving, decide};
 use backup::Parent;
@@ -16,7 +21,8 @@ use crate::startup::{StartupError, StoredMember};
 /// The most entries that are searched backwards for a request.
 const LOOK_BACK: usize = 256;
 
-/// Every recovery that raises the revision exceeds all known revisions by at least this much: see [`backup::default_bump`].
+/// Every recovery that raises the revision exceeds all known revisions by at least this much: see
+/// [`backup::default_bump`].
 const LEAST_RAISE: i64 = 500_000_000;
 
 /// The position of a survivor's log and store.
@@ -47,7 +53,8 @@ pub trait Survivor {
         false
     }
 
-    /// The term of the entry `after`, and some of the entries that follow it. None if its log does not have that entry.
+    /// The term of the entry `after`, and some of the entries that follow it. None if its log does not have
+    /// that entry.
     fn read(&self, after: Index) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, ReadError>>;
 }
 
@@ -96,14 +103,16 @@ pub struct Compared {
     pub parent: Option<Parent>,
     /// The indexes, in the slice of survivors, of those from which entries were copied.
     pub taken_from: Vec<usize>,
-    /// The index of the most advanced survivor whose writes the log still lacks, and the reason why they cannot be copied.
+    /// The index of the most advanced survivor whose writes the log still lacks, and the reason why they
+    /// cannot be copied.
     pub ahead: Option<(usize, Untaken)>,
 }
 
 /// The reason why the newer writes of a survivor are not copied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untaken {
-    /// The survivor's cluster has a leader, so it needs no recovery, and the local log is only a copy or a stopped member of it.
+    /// The survivor's cluster has a leader, so it needs no recovery, and the local log is only a copy or a
+    /// stopped member of it.
     #[error("its cluster has a leader")]
     HasLeader,
     /// The survivor belongs to a branch that a recovery has begun since the local log was written.
@@ -123,7 +132,8 @@ pub struct Batch<'a> {
     pub entries: &'a [Entry],
     /// The last entry of the log that is then known to be committed.
     pub committed: Index,
-    /// True if some of the entries are committed, which shows that a quorum has continued without the local log.
+    /// True if some of the entries are committed, which shows that a quorum has continued without the local
+    /// log.
     pub shows_loss: bool,
 }
 
@@ -170,7 +180,8 @@ impl Tail {
         self.entries.last().map_or(self.before, |entry| (entry.term, entry.index))
     }
 
-    /// The lowest position that a member of this history can have at `revision`. Only a write raises the revision, and only by one.
+    /// The lowest position that a member of this history can have at `revision`. Only a write raises the
+    /// revision, and only by one.
     pub fn reach_of_revision(&self, revision: i64) -> Reach {
         let mut index = self.applied.0;
         let mut more = revision.saturating_sub(self.applied.1);
@@ -204,7 +215,8 @@ impl Tail {
         if index == self.before.1 { Some(self.before.0) } else { self.get(index).map(|entry| entry.term) }
     }
 
-    /// Whether a survivor belongs to this history. A local log that no leader has written to (term 1) is like that of every new cluster, so it needs a common request.
+    /// Whether a survivor belongs to this history. A local log that no leader has written to (term 1) is like
+    /// that of every new cluster, so it needs a common request.
     fn is_related(&self, comparison: &Comparison, reach: Reach) -> bool {
         let entries = i128::from(reach.committed.0) - i128::from(self.applied.0.0);
         let revisions = i128::from(reach.revision) - i128::from(self.applied.1);
@@ -272,9 +284,12 @@ impl Tail {
     }
 }
 
-/// Finds a survivor whose cluster has continued without the local log. Returns its index in `survivors`, and copies nothing.
+/// Finds a survivor whose cluster has continued without the local log. Returns its index in `survivors`, and
+/// copies nothing.
 ///
-/// The log of a branch may no longer reach back to the common history, and its index and revision are not consistent with the local ones. But the recovery that began the branch has raised its revision far above the local revision. A local log that no leader has written to was just restored, and has no branches.
+/// The log of a branch may no longer reach back to the common history, and its index and revision are not
+/// consistent with the local ones. But the recovery that began the branch has raised its revision far above
+/// the local revision. A local log that no leader has written to was just restored, and has no branches.
 pub async fn find_successor(tail: &Tail, survivors: &[impl Survivor]) -> Option<(usize, Untaken)> {
     let is_branch = |reach: Reach| {
         let is_raised = reach.revision.saturating_sub(tail.applied.1) >= LEAST_RAISE;

@@ -1,4 +1,5 @@
-//! The leader's side of repairs: its flags, its periodic task, and the alarm `REPAIR_BLOCKED`. [`crate::joining`] makes the decisions.
+//! The leader's side of repairs: its flags, its periodic task, and the alarm `REPAIR_BLOCKED`.
+//! [`crate::joining`] makes the decisions.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub(crate) async fn grant(host: &impl RepairHost, mut request: RepairRequest) ->
     crate::joining::grant_repair(host, &request).await
 }
 
-/// Continues the repair in the log while this member leads. It needs no flag: the cluster has decided on that repair.
+/// Continues the repair in the log while this member leads. It needs no flag: the cluster has decided on that
+/// repair.
 pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     loop {
         let is_busy = crate::joining::continue_repairs(host).await;
@@ -35,7 +37,9 @@ pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     }
 }
 
-/// Raises the alarm `REPAIR_BLOCKED` for a member that has found damage on its disk, unless its repair is under way. Without `--auto-repair`, such a member requests no repair. The alarm is cleared when the member is removed, or no longer reports damage.
+/// Raises the alarm `REPAIR_BLOCKED` for a member that has found damage on its disk, unless its repair is
+/// under way. Without `--auto-repair`, such a member requests no repair. The alarm is cleared when the member
+/// is removed, or no longer reports damage.
 pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
     if blocked(host).contains(&id) || super::is_expected(host, id).await {
         return;
@@ -48,8 +52,8 @@ pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
     }
 }
 
-/// Transfers the leadership of a damaged member, which must neither send its state to others nor decide on its own repair.
-/// Returns true if it has done so.
+/// Transfers the leadership of a damaged member, which must neither send its state to others nor decide on
+/// its own repair. Returns true if it has done so.
 pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
     if !host.raft().is_leader() {
         return false;

@@ -9,7 +9,8 @@ use crate::joining::{MIN_VOTERS, RepairRequest};
 /// The shortest time between two repairs of a member, in seconds.
 const DAY: i64 = 24 * 60 * 60;
 
-/// The reason why a damaged member does not ask to be repaired now. These checks can only prevent a repair: the leader decides.
+/// The reason why a damaged member does not ask to be repaired now. These checks can only prevent a repair:
+/// the leader decides.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairBlocker {
     /// There is no record.

@@ -11,7 +11,8 @@ use super::record::{self, LastRepair, RepairBlocker, RepairRecord, Stage};
 use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError};
 use crate::{ControllerSettings, Transport};
 
-/// How long a damaged member requests its repair before it tries to start with its data, which a quorum may need.
+/// How long a damaged member requests its repair before it tries to start with its data, which a quorum may
+/// need.
 const REQUEST_FOR: Duration = Duration::from_secs(5);
 
 /// The reason why a process that has found damage exits instead of restarting for a repair.
@@ -40,8 +41,8 @@ pub enum RejoinError {
     Record(io::Error),
 }
 
-/// Records at the time `now` that the member is damaged, so that the next start of the process requests the repair. If it
-/// fails, call [`report_refusal`].
+/// Records at the time `now` that the member is damaged, so that the next start of the process requests the
+/// repair. If it fails, call [`report_refusal`].
 pub fn begin(
     files: &impl RepairFiles,
     settings: &ControllerSettings,
@@ -57,7 +58,9 @@ pub fn begin(
     })
 }
 
-/// Rebuilds a repair record that is lost or was never written, from the member list of a peer at one of `urls`. This member is identified by its peer URLs, or else by its name. The leader checks later that this process listens at those URLs.
+/// Rebuilds a repair record that is lost or was never written, from the member list of a peer at one of
+/// `urls`. This member is identified by its peer URLs, or else by its name. The leader checks later that this
+/// process listens at those URLs.
 pub async fn find_record(
     peers: &(impl Transport + Clock),
     settings: &ControllerSettings,
@@ -140,10 +143,11 @@ pub fn is_repairing(files: &impl RepairFiles, settings: &ControllerSettings) -> 
     })
 }
 
-/// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile the caller must respond at the member's
-/// peer URLs with the condition of `process`, a random number.
+/// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile the caller must respond
+/// at the member's peer URLs with the condition of `process`, a random number.
 ///
-/// Returns none if the repair is blocked and the data are in place: the member then starts with them, and repeats its request.
+/// Returns none if the repair is blocked and the data are in place: the member then starts with them, and
+/// repeats its request.
 pub async fn rejoin(
     files: &impl RepairFiles,
     peers: &(impl Transport + Clock),
@@ -187,8 +191,8 @@ pub async fn rejoin(
     Ok(Some(grant))
 }
 
-/// Returns once the cluster of the record has been replaced, as after a restore. A machine without data then has nothing to
-/// repair, and starts like any empty one. `sources` are the URLs of `--replica-of`.
+/// Returns once the cluster of the record has been replaced, as after a restore. A machine without data then
+/// has nothing to repair, and starts like any empty one. `sources` are the URLs of `--replica-of`.
 pub async fn wait_until_replaced(
     peers: &(impl Transport + Clock),
     record: &RepairRecord,
@@ -209,7 +213,10 @@ pub async fn wait_until_replaced(
     }
 }
 
-/// True if no machine responds for `cluster`, and the machines that the flags name have continued without it. Silence alone proves nothing. `former` and `named` are the probes of the recorded peers and of the flags' addresses. With `--initial-cluster`, the other cluster must list this machine's URLs, `place`, or the machine would bootstrap the old cluster again.
+/// True if no machine responds for `cluster`, and the machines that the flags name have continued without it.
+/// Silence alone proves nothing. `former` and `named` are the probes of the recorded peers and of the flags'
+/// addresses. With `--initial-cluster`, the other cluster must list this machine's URLs, `place`, or the
+/// machine would bootstrap the old cluster again.
 fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[String]>) -> bool {
     let is_alive = former
         .iter()

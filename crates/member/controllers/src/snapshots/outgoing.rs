@@ -6,9 +6,14 @@
 //!                                                                  raft gets the result
 //! ```
 //!
-//! During a transfer, Raft may request another snapshot: the receiver has the present one, and the log no longer continues from it. That request is ignored. Raft gets the result of the present transfer, and repeats its request if necessary.
+//! During a transfer, Raft may request another snapshot: the receiver has the present one, and the log no
+//! longer continues from it. That request is ignored. Raft gets the result of the present transfer, and
+//! repeats its request if necessary.
 //!
-//! Each attempt reads the whole state, which clients notice. So a member that cannot store a snapshot, perhaps because its disk is full, is not sent the next one at once. After two failures in a row, the leader waits for half of the time since the first failure, up to a minute, and at least for as long as the last attempt took.
+//! Each attempt reads the whole state, which clients notice. So a member that cannot store a snapshot,
+//! perhaps because its disk is full, is not sent the next one at once. After two failures in a row, the
+//! leader waits for half of the time since the first failure, up to a minute, and at least for as long as the
+//! last attempt took.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,10 +32,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A series of failures is over if Raft requests no snapshot for this long, as for a member that is down.
 const SERIES_GAP: Duration = Duration::from_secs(5);
 
-/// The snapshots for other members. `State` is a view of the store, which costs disk space until it is dropped.
+/// The snapshots for other members. `State` is a view of the store, which costs disk space until it is
+/// dropped.
 pub(crate) struct Outgoing<State> {
     attempts: BTreeMap<NodeId, Attempt<State>>,
-    /// For each member whose last attempt failed: the time of the first failure in the series, and the earliest time of the next attempt.
+    /// For each member whose last attempt failed: the time of the first failure in the series, and the
+    /// earliest time of the next attempt.
     failed: BTreeMap<NodeId, (Duration, Duration)>,
 }
 
@@ -74,7 +81,8 @@ impl<State> Outgoing<State> {
     pub(crate) fn request(&mut self, to: NodeId, now: Duration) -> RequestOutcome {
         match self.attempts.get(&to).map(|attempt| &attempt.stage) {
             Some(Stage::Taking | Stage::Sending) => return RequestOutcome::InProgress,
-            // Raft has not sent the waiting snapshot, or it would not request another. The new one replaces it.
+            // Raft has not sent the waiting snapshot, or it would not request another. The new one replaces
+            // it.
             Some(Stage::Taken { .. }) => {}
             None if self.failed.get(&to).is_some_and(|(_, next)| now < *next) => {
                 return RequestOutcome::Backoff;
@@ -124,8 +132,8 @@ impl<State> Outgoing<State> {
         }
     }
 
-    /// Drops snapshots that raft has not sent in time: the receivers have caught up by the log, or another member
-    /// leads.
+    /// Drops snapshots that raft has not sent in time: the receivers have caught up by the log, or another
+    /// member leads.
     pub(crate) fn remove_stale(&mut self, now: Duration) {
         self.attempts.retain(|_, attempt| match attempt.stage {
             Stage::Taken { since, .. } => now.saturating_sub(since) <= KEEP_UNSENT,

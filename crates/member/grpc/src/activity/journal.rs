@@ -1,6 +1,8 @@
-//! Records the *remarkable* calls of one thread for `cairn slow`: those that are slow, large or frequent, or that fail. Calls with the same reason and the same client, key or error are summed in a *group*.
+//! Records the *remarkable* calls of one thread for `cairn slow`: those that are slow, large or frequent, or
+//! that fail. Calls with the same reason and the same client, key or error are summed in a *group*.
 //!
-//! An ordinary call costs a few comparisons. A remarkable one allocates only if it begins a group, or is among the slowest.
+//! An ordinary call costs a few comparisons. A remarkable one allocates only if it begins a group, or is
+//! among the slowest.
 
 use std::hash::BuildHasher as _;
 use std::net::SocketAddr;
@@ -60,7 +62,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Records a finished call. `frequent` is one of its operations whose key has just been used another [`HOT_KEY_STEP`] times, if there is one.
+    /// Records a finished call. `frequent` is one of its operations whose key has just been used another
+    /// [`HOT_KEY_STEP`] times, if there is one.
     #[inline]
     pub(crate) fn add(&mut self, call: &EndedCall<'_>, frequent: Option<&KeyOperation>) {
         self.requests += 1;
@@ -77,7 +80,8 @@ impl Journal {
             self.add_to_group(Reason::Sample, call, &[], SAMPLE_STEP, Duration::ZERO);
         }
         if let Some(operation) = frequent {
-            // A transaction whose comparison has failed only reads, but has gone through the log like a write.
+            // A transaction whose comparison has failed only reads, but has gone through the log like a
+            // write.
             let reason =
                 if call.details.times.has_proposed { Reason::FrequentWrite } else { Reason::FrequentRead };
             self.add_to_group(reason, call, &operation.key, HOT_KEY_STEP, Duration::ZERO);
@@ -89,7 +93,8 @@ impl Journal {
         }
         let is_list = |one: &&KeyOperation| one.kind == OperationKind::Range && !one.range_end.is_empty();
         let busy = call.took.saturating_sub(call.details.times.client);
-        // A large response counts only if it was read, because one that the client never reads costs almost nothing.
+        // A large response counts only if it was read, because one that the client never reads costs almost
+        // nothing.
         let was_read = call.code == Code::Ok || busy > call.took / 10;
         if call.bytes() >= LARGE_RESPONSE
             && was_read
@@ -136,7 +141,8 @@ impl Journal {
         }
     }
 
-    /// Adds `requests` requests like `call` to their group. If the reason already has many groups, a new group is left out, since a heavy group has probably begun early.
+    /// Adds `requests` requests like `call` to their group. If the reason already has many groups, a new
+    /// group is left out, since a heavy group has probably begun early.
     fn add_to_group(
         &mut self,
         reason: Reason,

@@ -18,7 +18,8 @@ pub(super) struct StageTimes {
 }
 
 impl StageTimes {
-    /// Divides a call that arrived at `began` and lasted `took`. The result counts the wait for this member's own WAL as part of `quorum`.
+    /// Divides a call that arrived at `began` and lasted `took`. The result counts the wait for this member's
+    /// own WAL as part of `quorum`.
     pub(super) fn of(method: Method, began: Duration, took: Duration, times: &CallTimes) -> StageTimes {
         let mut left = took;
         let mut take = |time: Duration| {
@@ -30,7 +31,8 @@ impl StageTimes {
         let quorum = take(agreed.saturating_sub(admitted));
         let disk = take(times.disk);
         let sending = take(times.client);
-        // A write waits for its turn and for the disk before it is proposed, so `before_quorum` includes those waits. A read waits for them after its read round.
+        // A write waits for its turn and for the disk before it is proposed, so `before_quorum` includes
+        // those waits. A read waits for them after its read round.
         let before_quorum = admitted.saturating_sub(began);
         let waiting = take(match times.has_proposed {
             true => before_quorum.saturating_sub(disk).max(times.turn),
@@ -70,7 +72,8 @@ impl StageTimes {
     }
 }
 
-/// Whether the calls of a method spend their time on local work, for which they report no steps. That time counts as reading.
+/// Whether the calls of a method spend their time on local work, for which they report no steps. That time
+/// counts as reading.
 fn works_by_itself(method: Method) -> bool {
     use Method::{Authenticate, Defragment, Hash, HashKV, RangeStream};
     matches!(method, Authenticate | Defragment | Hash | HashKV | RangeStream)

@@ -31,7 +31,8 @@ impl<'a> Search<'a> {
         Search { member, call, members, replicas: None, failures, is_complete: true }
     }
 
-    /// Returns the clients that this or any other process knows, by revision or lease ID. Returns as soon as all are found.
+    /// Returns the clients that this or any other process knows, by revision or lease ID. Returns as soon as
+    /// all are found.
     pub(super) async fn find(&mut self, query: &AuthorQuery) -> BTreeMap<i64, Author> {
         let mut found = query.run_locally(self.member);
         self.query_remote(self.members.clone(), query, &mut found).await;
@@ -39,7 +40,8 @@ impl<'a> Search<'a> {
             if self.replicas.is_none() {
                 let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));
                 let replicas = cluster::replicas(self.member, self.call, sources).await;
-                // Silent replicas are not queried: one that is gone stays listed for a day, and would delay each call.
+                // Silent replicas are not queried: one that is gone stays listed for a day, and would delay
+                // each call.
                 let silent = replicas.iter().filter(|one| one.is_silent);
                 self.failures.extend(silent.map(|one| (one.id, format!("{}: not reporting", one.name))));
                 self.replicas = Some(replicas);
@@ -50,7 +52,8 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// The processes that could not be queried, each as `name: reason`. Empty if the last lookup did not need them.
+    /// The processes that could not be queried, each as `name: reason`. Empty if the last lookup did not need
+    /// them.
     pub(super) fn unreachable(self) -> Vec<String> {
         let cluster = self.member.cluster();
         // A learner's failure is not reported, because a learner serves no writes.

@@ -10,7 +10,8 @@ use server::Member;
 /// The most connections in a report.
 const CLIENTS: usize = 10;
 
-/// The number of waiting requests from which that is reported. A few requests wait whenever there are more long reads than threads for them.
+/// The number of waiting requests from which that is reported. A few requests wait whenever there are more
+/// long reads than threads for them.
 const MANY_WAITING: i64 = 10;
 
 fn signed(number: impl TryInto<i64>) -> i64 {

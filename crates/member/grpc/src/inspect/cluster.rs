@@ -1,6 +1,8 @@
-//! Gathers reports from the whole cluster. The process that serves the client queries the others in parallel, and lists those that did not respond.
+//! Gathers reports from the whole cluster. The process that serves the client queries the others in parallel,
+//! and lists those that did not respond.
 //!
-//! To add a report, define its kind below, handle it in [`report_to_peers`], and request it with [`gather_reports`].
+//! To add a report, define its kind below, handle it in [`report_to_peers`], and request it with
+//! [`gather_reports`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +31,16 @@ pub(super) const SETTINGS: u8 = 3;
 pub(super) const SLOW: u8 = 4;
 pub(super) const CLIENTS: u8 = 5;
 
-/// The least row limit of each member's report for `cairn top`. It exceeds the usual limit, so that the sums are more exact.
+/// The least row limit of each member's report for `cairn top`. It exceeds the usual limit, so that the sums
+/// are more exact.
 const ROWS_PER_MEMBER: u32 = 1_000;
 
-/// The round trips of a report on a new connection, including the TCP and TLS handshakes and the proof of the cluster secret.
+/// The round trips of a report on a new connection, including the TCP and TLS handshakes and the proof of the
+/// cluster secret.
 const ROUND_TRIPS: u32 = 6;
 
-/// The round-trip time that is assumed to or from a replica, where none is measured. It is that between two continents.
+/// The round-trip time that is assumed to or from a replica, where none is measured. It is that between two
+/// continents.
 const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(250);
 
 /// Makes the member respond to the requests of this module.
@@ -75,7 +80,8 @@ pub(super) fn timeout_for(member: &Member, call: &Call, process: &Process) -> Du
     timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * ASSUMED_ROUND_TRIP, left)
 }
 
-/// Limits a timeout to half of the time that the caller has `left`, so that the response arrives in time. A peer always gets at least a second.
+/// Limits a timeout to half of the time that the caller has `left`, so that the response arrives in time. A
+/// peer always gets at least a second.
 fn timeout_within(wanted: Duration, left: Option<Duration>) -> Duration {
     wanted.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
 }
@@ -116,12 +122,14 @@ pub(super) async fn gather_reports<R: Message + Default>(
     all
 }
 
-/// False if this member has no connection to the member `other`. A replica keeps no such connections, so it always returns true.
+/// False if this member has no connection to the member `other`. A replica keeps no such connections, so it
+/// always returns true.
 pub(super) fn may_be_connected(member: &Member, other: &Process) -> bool {
     member.replication.is_replica() || member.active_since(other.id).is_some()
 }
 
-/// The other replicas that follow this process or one of `sources`, directly or not. Each source knows only its own followers.
+/// The other replicas that follow this process or one of `sources`, directly or not. Each source knows only
+/// its own followers.
 pub(super) async fn replicas(
     member: &Member,
     call: &Call,
@@ -231,11 +239,13 @@ pub(super) async fn top_of_all(
     Ok(TopResponse { header: Some(member.header(0)), missing, prefix: request.prefix, ..sum })
 }
 
-/// Adds up reports of at most `limit` rows each. They cover different periods, so each is scaled to the longest.
+/// Adds up reports of at most `limit` rows each. They cover different periods, so each is scaled to the
+/// longest.
 fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
     let seconds = reports.iter().map(|report| report.seconds).fold(0.0, f64::max);
     let mut total = TopRow::default();
-    // A row's `error` is the number of calls that it may lack. It is first summed relative to the error of an unlisted name, which is added to all rows at the end.
+    // A row's `error` is the number of calls that it may lack. It is first summed relative to the error of an
+    // unlisted name, which is added to all rows at the end.
     let mut rows: BTreeMap<(&str, &[u8]), TopRow> = BTreeMap::new();
     for report in reports {
         let scale = if report.seconds > 0.0 { seconds / report.seconds } else { 1.0 };

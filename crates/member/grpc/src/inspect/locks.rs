@@ -1,4 +1,6 @@
-//! The `Locks` RPC, which lists locks and elections. The Lock and Election services and etcd's client library store them in the same way: each session has the key `name/LEASE`, with its lease ID in hexadecimal. The oldest key holds the lock, and the others wait.
+//! The `Locks` RPC, which lists locks and elections. The Lock and Election services and etcd's client library
+//! store them in the same way: each session has the key `name/LEASE`, with its lease ID in hexadecimal. The
+//! oldest key holds the lock, and the others wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The most authors that are looked up.
 const MAX_AUTHORS: usize = 1_000;
 
-/// Fills in the client of each key: the client that created the key, or else the one that renews its lease. Holders are looked up before waiters. Returns the processes that could not be queried.
+/// Fills in the client of each key: the client that created the key, or else the one that renews its lease.
+/// Holders are looked up before waiters. Returns the processes that could not be queried.
 pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]) -> Vec<String> {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
@@ -86,7 +89,8 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
     Ok(LocksResponse { header: Some(member.header(revision)), locks, more, unreachable: Vec::new() })
 }
 
-/// The revision at which the key that was created at `created` became the oldest below `name`, found by binary search. Returns None if that revision is compacted.
+/// The revision at which the key that was created at `created` became the oldest below `name`, found by
+/// binary search. Returns None if that revision is compacted.
 fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option<i64> {
     let range = KeyRange::prefix(&Bytes::from([name, b"/"].concat()));
     let holds = |revision| store.all_keys(&range, revision, |key| key.create_revision >= created).ok();

@@ -1,4 +1,5 @@
-//! The `Log` RPC: the entries of [`change_log`], with the times and the authors that members and replicas remember.
+//! The `Log` RPC: the entries of [`change_log`], with the times and the authors that members and replicas
+//! remember.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use super::authors::Search;
 use super::{RESPONSE_BYTES, flow, limit, read_on_worker};
 use crate::status;
 
-/// The most excluded prefixes and kinds in a filter. There is a limit because each is compared with every key that is read.
+/// The most excluded prefixes and kinds in a filter. There is a limit because each is compared with every key
+/// that is read.
 const MAX_CONDITIONS: usize = 256;
 
 pub(crate) async fn log(

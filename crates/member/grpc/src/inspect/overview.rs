@@ -1,4 +1,5 @@
-//! Builds the overview of a member or replica, which `cairn status`, the console and the metrics show: its figures, and the problems that follow from them.
+//! Builds the overview of a member or replica, which `cairn status`, the console and the metrics show: its
+//! figures, and the problems that follow from them.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,7 +17,8 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
     OverviewResponse { leases, ..with_problems(member, member.raft().is_leader()) }
 }
 
-/// The metrics in Prometheus' format, with the problems of the overview. It takes neither Raft's lock nor that of the leases.
+/// The metrics in Prometheus' format, with the problems of the overview. It takes neither Raft's lock nor
+/// that of the leases.
 pub fn scrape(member: &Member, caller: api::access::Caller) -> Vec<u8> {
     server::scrape(member, &with_problems(member, false).problems, caller)
 }
@@ -88,7 +90,8 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
     }
 }
 
-/// The status of the scheduled backups, which only the leader knows. Other members report only whether backups are encrypted.
+/// The status of the scheduled backups, which only the leader knows. Other members report only whether
+/// backups are encrypted.
 fn backup(member: &Member) -> Option<Backup> {
     let is_encrypted = Some(member.config().backup.as_ref()?.keys.encrypts());
     if !member.raft().is_leader() {

@@ -12,7 +12,8 @@ use api::tenants::WARN_PERCENT;
 use mvcc::KeyRange;
 use server::{AutoCompaction, Member};
 
-/// How many entries another member may lack before that is a problem. A member that is further behind has a slow disk or network, or has just restarted.
+/// How many entries another member may lack before that is a problem. A member that is further behind has a
+/// slow disk or network, or has just restarted.
 const MAX_LAG: u64 = 5_000;
 
 /// The free disk space that should remain for the WAL, in addition to the room for a copy of the database.
@@ -215,7 +216,8 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
         let command = overlap.command();
         let problem =
             Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
-        // The command is only in the text. `cairn status` and the console would add their own `--user` to a problem's command, and this command would read that as the tenant's user.
+        // The command is only in the text. `cairn status` and the console would add their own `--user` to a
+        // problem's command, and this command would read that as the tenant's user.
         let step = format!("Run `{command}`, after moving any of its keys that lie outside that prefix.");
         found.0.push(problem.instead(step).about(&overlap.outer.name));
     }
@@ -274,7 +276,8 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     })
 }
 
-/// The problem for a CORRUPT alarm that may have come with restored data. No member can determine whether those data are really corrupt, so the operator must check.
+/// The problem for a CORRUPT alarm that may have come with restored data. No member can determine whether
+/// those data are really corrupt, so the operator must check.
 fn about_restored_alarm(who: &str, origin: &str) -> Problem {
     Kind::DataDiffers
         .with(format!("Writes are refused because of the alarm CORRUPT of member {who}. {origin}"))
@@ -282,7 +285,8 @@ fn about_restored_alarm(who: &str, origin: &str) -> Problem {
         .run("cairn alarm disarm")
 }
 
-/// The differences between members' data that this member has found, for the time in which no CORRUPT alarm is raised.
+/// The differences between members' data that this member has found, for the time in which no CORRUPT alarm
+/// is raised.
 fn about_consistency(member: &Member) -> Vec<Problem> {
     let consistency_status = controllers::corruption::consistency_status(member);
     if consistency_status.is_diverged {
@@ -308,7 +312,8 @@ fn about_consistency(member: &Member) -> Vec<Problem> {
     consistency_status.differing.iter().map(about).collect()
 }
 
-/// The problem for the member `id`, whose data have diverged from the majority's. Removing it loses nothing, but would prevent its automatic repair, so the advice depends on `--auto-repair`.
+/// The problem for the member `id`, whose data have diverged from the majority's. Removing it loses nothing,
+/// but would prevent its automatic repair, so the advice depends on `--auto-repair`.
 fn about_diverged_member(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
     let removal = controllers::joining::removal(&member.cluster(), id);
@@ -379,7 +384,9 @@ fn about_fence(Fence { replica_name: name, is_final, is_failover, .. }: &Fence) 
     }
 }
 
-/// Warns if `--join` lists more machines than there are members. Machines that never joined are in no member list, so no other check notices them. With three or more members there is no warning: the cluster may have shrunk on purpose, and kept its flags.
+/// Warns if `--join` lists more machines than there are members. Machines that never joined are in no member
+/// list, so no other check notices them. With three or more members there is no warning: the cluster may have
+/// shrunk on purpose, and kept its flags.
 fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
     let state = match members {
         1 => "This is the only member",

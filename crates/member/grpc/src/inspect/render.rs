@@ -23,7 +23,8 @@ pub(crate) async fn render(
     if key.is_empty() {
         return Err(status::etcd(Etcd::EmptyKey));
     }
-    // A revision that this member lacks needs a read round: behind a load balancer, the client may have seen it on another member.
+    // A revision that this member lacks needs a read round: behind a load balancer, the client may have seen
+    // it on another member.
     if revision <= 0 || revision > member.store().current_revision() {
         member.linearize().await.map_err(status::server)?;
     }

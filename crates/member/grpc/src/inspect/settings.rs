@@ -7,7 +7,8 @@ use tonic::Status;
 
 use super::cluster::{self, SETTINGS};
 
-/// The flags that are not shown on a replica. It uses them only after its promotion, and has other defaults for them.
+/// The flags that are not shown on a replica. It uses them only after its promotion, and has other defaults
+/// for them.
 const MEMBER_ONLY_FLAGS: [&str; 2] = ["auto-promote", "auto-replace"];
 
 pub(crate) async fn settings(
@@ -24,7 +25,8 @@ pub(crate) async fn settings(
     Ok(SettingsResponse { header: Some(member.header(0)), ..response })
 }
 
-/// The flags of this process. Some values are read from the running member, because a start can change them after the flags are parsed, as when it joins a cluster.
+/// The flags of this process. Some values are read from the running member, because a start can change them
+/// after the flags are parsed, as when it joins a cluster.
 pub(super) fn of(member: &Member) -> SettingsResponse {
     let config = member.config();
     let duties = &member.config().duties;

@@ -1,4 +1,5 @@
-//! The responses of the RPCs `Top` (the busiest clients and keys of this member) and `Curves` (its load during the last hour).
+//! The responses of the RPCs `Top` (the busiest clients and keys of this member) and `Curves` (its load
+//! during the last hour).
 
 use api::cairnpb::{CurvesResponse, Point, TopBy, TopRequest, TopResponse, TopRow};
 use bytes::Bytes;

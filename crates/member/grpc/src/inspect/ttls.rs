@@ -17,7 +17,8 @@ pub(super) const UNKNOWN: i64 = -1;
 /// The most concurrent requests from a follower to the leader.
 const PARALLEL: usize = 8;
 
-/// The remaining seconds of each lease. Leases that the leader has not reported before the timeout get [`UNKNOWN`].
+/// The remaining seconds of each lease. Leases that the leader has not reported before the timeout get
+/// [`UNKNOWN`].
 pub(super) async fn of(member: &Arc<Member>, call: &Call, leases: Vec<i64>) -> HashMap<i64, i64> {
     let mut ttls = HashMap::new();
     let mut unknown = Vec::new();

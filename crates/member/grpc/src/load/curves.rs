@@ -1,4 +1,5 @@
-//! The rates, the latency and the database size of a member during the last hour, for the console's charts. The load is counted in slices of five seconds, and two slices make one point.
+//! The rates, the latency and the database size of a member during the last hour, for the console's charts.
+//! The load is counted in slices of five seconds, and two slices make one point.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -62,7 +63,8 @@ impl Curves {
     }
 }
 
-/// A histogram of call durations in microseconds. It has eight buckets from each power of two to the next, so a duration is known to within an eighth.
+/// A histogram of call durations in microseconds. It has eight buckets from each power of two to the next, so
+/// a duration is known to within an eighth.
 pub(super) struct Times([u32; Times::BUCKETS]);
 
 impl Default for Times {

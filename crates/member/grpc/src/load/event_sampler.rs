@@ -1,6 +1,8 @@
 //! Samples the watch events that `cairn top` counts under their own keys.
 //!
-//! One write can become an event for each of many thousand watchers, and finding an event's key costs a tenth as much as sending the event. So in each *slice* (the five seconds for which the load is counted), a thread counts its first events exactly, and then an ever thinner random sample.
+//! One write can become an event for each of many thousand watchers, and finding an event's key costs a tenth
+//! as much as sending the event. So in each *slice* (the five seconds for which the load is counted), a
+//! thread counts its first events exactly, and then an ever thinner random sample.
 
 use std::cell::Cell;
 
@@ -25,7 +27,8 @@ thread_local! {
     static SAMPLER: Cell<Sampler> = const { Cell::new(Sampler { slice: 0, gap: 0, weight: 1, samples: 0 }) };
 }
 
-/// Calls `count` for each sample among the next `events` events of this thread. `count` gets the number of events that are skipped before the sample, and the number that the sample stands for.
+/// Calls `count` for each sample among the next `events` events of this thread. `count` gets the number of
+/// events that are skipped before the sample, and the number that the sample stands for.
 #[inline]
 pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usize, u64)) {
     let mut sampler = SAMPLER.get();
@@ -51,7 +54,8 @@ pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usiz
 mod tests {
     use super::*;
 
-    /// The estimated events of each key, if `keys` keys take turns in responses of `batch` events. Also the number of samples.
+    /// The estimated events of each key, if `keys` keys take turns in responses of `batch` events. Also the
+    /// number of samples.
     fn estimates(slice: usize, events: usize, keys: usize, batch: usize) -> (Vec<u64>, usize) {
         let mut counts = vec![0; keys];
         let mut samples = 0;

@@ -1,6 +1,10 @@
-//! Finds the names with the most calls among any number of names, in fixed memory (Misra and Gries, "Finding repeated elements", 1982).
+//! Finds the names with the most calls among any number of names, in fixed memory (Misra and Gries, "Finding
+//! repeated elements", 1982).
 //!
-//! Each name gets a row, and each call adds one to its row's *credit*. When there are too many rows, every row loses as much credit as the 1,000th heaviest has, and rows without credit are dropped. That removes the same credit from at least 1,000 rows, so of N calls no name can lose more than N / 1,000 in total. Hence:
+//! Each name gets a row, and each call adds one to its row's *credit*. When there are too many rows, every
+//! row loses as much credit as the 1,000th heaviest has, and rows without credit are dropped. That removes
+//! the same credit from at least 1,000 rows, so of N calls no name can lose more than N / 1,000 in total.
+//! Hence:
 //!
 //! - a name with more than N / 1,000 calls has a row;
 //! - the calls of a row have all happened, and at most N / 1,000 are missing, as its error states.
@@ -57,13 +61,15 @@ impl Heaviest {
     }
 }
 
-/// Merges several tables. Returns the rows, the heaviest first, and the calls that a name without a row may have had.
+/// Merges several tables. Returns the rows, the heaviest first, and the calls that a name without a row may
+/// have had.
 pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
     let missed = all.iter().map(|one| one.missed).sum();
     let mut rows: HashMap<&[u8], Row> = HashMap::default();
     for one in all {
         for (name, (row, _)) in &one.rows {
-            // The error starts as if the name had no row in any table. Each row that is found replaces its table's share by its own error.
+            // The error starts as if the name had no row in any table. Each row that is found replaces its
+            // table's share by its own error.
             let merged = rows.entry(name).or_insert(Row { error: missed, ..Row::default() });
             merged.counts += row.counts;
             merged.error -= one.missed - row.error;

@@ -1,10 +1,13 @@
-//! The names under which `cairn top` counts calls. Each thread has a table with one *entry* for each combination of method, client, user and folder, and this module packs that combination into the entry's name.
+//! The names under which `cairn top` counts calls. Each thread has a table with one *entry* for each
+//! combination of method, client, user and folder, and this module packs that combination into the entry's
+//! name.
 
 use std::net::IpAddr;
 
 use api::Method;
 
-/// The bytes of a user, a user agent or a folder that are counted. Longer names with the same beginning count as one.
+/// The bytes of a user, a user agent or a folder that are counted. Longer names with the same beginning count
+/// as one.
 const NAME_BYTES: usize = 128;
 
 /// The client of a call, and its method.
@@ -28,7 +31,8 @@ pub(crate) enum By {
     Key,
 }
 
-/// The folder of a key: its first two path segments at most, including the last separator. The folder of a key without slashes ends at its first colon, or else at its first `-`, `_`, `.` or `|`.
+/// The folder of a key: its first two path segments at most, including the last separator. The folder of a
+/// key without slashes ends at its first colon, or else at its first `-`, `_`, `.` or `|`.
 ///
 /// ```text
 /// /registry/pods/default/web   /registry/pods/
@@ -51,7 +55,8 @@ pub(crate) fn folder(key: &[u8]) -> &[u8] {
     &key[..end]
 }
 
-/// Whether all keys that begin with `folder` have it as their folder, because it is as deep as a folder can be.
+/// Whether all keys that begin with `folder` have it as their folder, because it is as deep as a folder can
+/// be.
 pub(crate) fn has_no_subfolders(folder: &[u8]) -> bool {
     let slashes = folder.iter().filter(|byte| **byte == b'/').count();
     slashes == if folder.first() == Some(&b'/') { 3 } else { 2 }
@@ -70,9 +75,11 @@ pub(super) struct Scope(pub(super) u8);
 impl Scope {
     /// The entry counts in all sums.
     pub(super) const ALL: Scope = Scope(0);
-    /// The entry counts only in the sums by folder. Its watch events reach the other sums through an entry without a folder.
+    /// The entry counts only in the sums by folder. Its watch events reach the other sums through an entry
+    /// without a folder.
     pub(super) const FOLDERS: Scope = Scope(1);
-    /// This scope and each higher one belongs to one prefix for which `cairn top` was requested, and counts only in that prefix's sums.
+    /// This scope and each higher one belongs to one prefix for which `cairn top` was requested, and counts
+    /// only in that prefix's sums.
     pub(super) const FIRST_PREFIX: Scope = Scope(2);
 }
 

@@ -1,4 +1,5 @@
-//! The frames of etcd's `msgappv2` streams. In steady replication, each append begins where the previous one has ended, in the same term, so its frame omits the term and the previous index.
+//! The frames of etcd's `msgappv2` streams. In steady replication, each append begins where the previous one
+//! has ended, in the same term, so its frame omits the term and the previous index.
 //!
 //! | frame | bytes |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | entries that continue | `01`, count, for each its length and a `raftpb.Entry`, commit index |
 //! | any append | `02`, length, a `raftpb.Message` |
 //!
-//! Numbers are eight bytes, big-endian. Both sides keep the position (term, index) where the last append ended. A frame `02` sets the position, and a frame `01` advances it.
+//! Numbers are eight bytes, big-endian. Both sides keep the position (term, index) where the last append
+//! ended. A frame `02` sets the position, and a frame `01` advances it.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use raft::codec::{DecodeError, entry_head};
@@ -33,7 +35,8 @@ pub(crate) struct AppendEncoder {
 }
 
 impl AppendEncoder {
-    /// Encodes a message. Only appends belong on such a stream, and any other message would be sent as a full `02` frame.
+    /// Encodes a message. Only appends belong on such a stream, and any other message would be sent as a full
+    /// `02` frame.
     pub(crate) fn put(&mut self, out: &mut BytesMut, message: &Message) {
         match &message.body {
             Body::Append { prev_index, prev_term, entries, commit }
@@ -74,7 +77,8 @@ pub(crate) struct AppendDecoder {
     remote: NodeId,
     term: Term,
     index: Index,
-    /// Where the scan of an incomplete `01` frame resumes: the number of entries left, and the offset of the next one.
+    /// Where the scan of an incomplete `01` frame resumes: the number of entries left, and the offset of the
+    /// next one.
     walked: Option<(u64, usize)>,
 }
 

@@ -4,8 +4,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::{Broken, Decoder, Received, Scan};
 
-/// Collects the bytes of a frame until it is complete. A frame within one piece of input is decoded in place; only
-/// frames across pieces are copied.
+/// Collects the bytes of a frame until it is complete. A frame within one piece of input is decoded in place;
+/// only frames across pieces are copied.
 pub(crate) struct Input {
     decoder: Decoder,
     partial: BytesMut,

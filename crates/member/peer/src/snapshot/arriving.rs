@@ -12,7 +12,8 @@ const AHEAD: usize = 8;
 /// verified, and an error otherwise.
 #[derive(Debug)]
 pub struct Arriving {
-    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0 from etcd, which does not announce the size.
+    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0 from etcd, which does not announce the
+    /// size.
     pub live_bytes: u64,
     pieces: mpsc::Receiver<Option<Bytes>>,
     /// The rest of the current piece; `None` at the end.

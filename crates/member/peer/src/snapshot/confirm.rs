@@ -1,4 +1,5 @@
-//! Confirms with the named sender that it is sending a snapshot. Without a cluster secret, any client can post a snapshot in a member's name, and a snapshot replaces the whole state.
+//! Confirms with the named sender that it is sending a snapshot. Without a cluster secret, any client can
+//! post a snapshot in a member's name, and a snapshot replaces the whole state.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,8 @@ impl Sending {
         Transfer(self, (to, index))
     }
 
-    /// Responds to a query whether a snapshot is being sent. `asked` is the end of its path: the receiver's ID and the index.
+    /// Responds to a query whether a snapshot is being sent. `asked` is the end of its path: the receiver's
+    /// ID and the index.
     pub(crate) fn respond(&self, asked: &str) -> StatusCode {
         let asked = asked.split_once('/').and_then(|(to, index)| Some((parse_id(to)?, parse_id(index)?)));
         match asked {
@@ -42,7 +44,8 @@ impl Drop for Transfer<'_> {
     }
 }
 
-/// True if the peer denies that it is sending the snapshot at `index` to this member. A peer that cannot be reached, or that does not support the query, such as etcd, denies nothing.
+/// True if the peer denies that it is sending the snapshot at `index` to this member. A peer that cannot be
+/// reached, or that does not support the query, such as etcd, denies nothing.
 pub(super) async fn is_denied(hub: &Hub, link: &Link, index: u64) -> bool {
     let limit = hub.settings.dial_timeout + hub.settings.read_timeout;
     let response = timeout(limit, ask(hub, link, index)).await;

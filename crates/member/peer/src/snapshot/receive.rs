@@ -1,4 +1,6 @@
-//! Receives a snapshot from a peer. A database in etcd's format is written to a temporary file, which is renamed when it is complete and durable. A database in Cairn's format is passed to the member as it arrives.
+//! Receives a snapshot from a peer. A database in etcd's format is written to a temporary file, which is
+//! renamed when it is complete and durable. A database in Cairn's format is passed to the member as it
+//! arrives.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -41,7 +43,8 @@ const PIECE: usize = 1 << 20;
 /// The bytes between two syncs. A single sync at the end would delay the syncs of the WAL for long.
 const SYNC_EVERY: u64 = 32 << 20;
 
-/// How long a refused transfer stays open. Closing it with unread bytes would reset the connection before the sender has the reason.
+/// How long a refused transfer stays open. Closing it with unread bytes would reset the connection before the
+/// sender has the reason.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// The status and the text of the response to a refused database.
@@ -241,8 +244,8 @@ struct Saved {
     syncing: Duration,
 }
 
-/// Writes the rest of the body to a file, whose name has the index. A file with that name is always complete and
-/// durable.
+/// Writes the rest of the body to a file, whose name has the index. A file with that name is always complete
+/// and durable.
 async fn save(
     directory: &Path,
     index: u64,

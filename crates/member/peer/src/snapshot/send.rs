@@ -25,7 +25,8 @@ use crate::paths;
 use crate::post_outcome::{PostOutcome, post_outcome};
 use crate::signature::BodySignature;
 
-/// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a second.
+/// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a
+/// second.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A database that is generated while it is sent.
@@ -179,7 +180,8 @@ impl Body for Sent {
                 Ok(self.sealed(piece))
             }
             Some(Ok(_)) => Err(io::Error::other("the snapshot is larger than its announced size")),
-            // Only the text is passed on, so that the producer's error is not mistaken for one of the connection.
+            // Only the text is passed on, so that the producer's error is not mistaken for one of the
+            // connection.
             Some(Err(error)) => Err(io::Error::other(error.to_string())),
             None if self.left > 0 => Err(io::ErrorKind::UnexpectedEof.into()),
             None => {

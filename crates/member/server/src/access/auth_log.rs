@@ -1,5 +1,5 @@
-//! Logs changes of users and roles on each member that applies them, with etcd's lines and fields, and never with a
-//! password or a token.
+//! Logs changes of users and roles on each member that applies them, with etcd's lines and fields, and never
+//! with a password or a token.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

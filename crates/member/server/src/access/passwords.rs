@@ -1,4 +1,5 @@
-//! Hashes passwords with bcrypt, which is slow on purpose. The hashing has its own threads and a bounded queue, so that a client that guesses passwords cannot keep the member busy.
+//! Hashes passwords with bcrypt, which is slow on purpose. The hashing has its own threads and a bounded
+//! queue, so that a client that guesses passwords cannot keep the member busy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -12,10 +13,14 @@ use tokio::sync::oneshot;
 use super::verified::VerifiedPasswords;
 use crate::spawn;
 
-/// The most passwords that may wait for a thread. Beyond that, the connection with the most waiting passwords loses one.
+/// The most passwords that may wait for a thread. Beyond that, the connection with the most waiting passwords
+/// loses one.
 const MAX_WAITING: usize = 1_024;
 
-/// The queue length from which jobs no longer run in their order of arrival. The newest job of the connections with the fewest jobs then runs first, because the oldest jobs are close to their deadlines, and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one runs anyway, so that no job waits forever.
+/// The queue length from which jobs no longer run in their order of arrival. The newest job of the
+/// connections with the fewest jobs then runs first, because the oldest jobs are close to their deadlines,
+/// and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one runs anyway,
+/// so that no job waits forever.
 const CROWDED_QUEUE: usize = 8;
 const OLDEST_EVERY: usize = 16;
 
@@ -60,7 +65,8 @@ struct QueueState {
 }
 
 impl QueueState {
-    /// Queues a job. If the queue is full, drops the oldest job of the client with the most jobs, or refuses the new job if its own client has the most.
+    /// Queues a job. If the queue is full, drops the oldest job of the client with the most jobs, or refuses
+    /// the new job if its own client has the most.
     fn add(&mut self, client: Client, job: Job) -> Result<(), Error> {
         if self.jobs.len() >= MAX_WAITING {
             let most = self.counts.values().copied().max().unwrap_or(0);
@@ -107,7 +113,8 @@ impl Passwords {
         Self { cost, threads, shared: Arc::default(), verified: VerifiedPasswords::default() }
     }
 
-    /// Hashes a password with a fresh salt. Returns `current` instead if that is already a hash of this password, with the configured cost.
+    /// Hashes a password with a fresh salt. Returns `current` instead if that is already a hash of this
+    /// password, with the configured cost.
     pub(crate) async fn hash(
         &self,
         password: String,
@@ -133,10 +140,12 @@ impl Passwords {
         Ok(hashed.await?.ok_or(Error::Stopped)?)
     }
 
-    /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. So that the duration reveals nothing, each comparison lasts as long as that of the most expensive hash. Its cost is the higher of `costliest` and the configured cost.
+    /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. So that the
+    /// duration reveals nothing, each comparison lasts as long as that of the most expensive hash. Its cost
+    /// is the higher of `costliest` and the configured cost.
     ///
-    /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted at once, a client
-    /// could guess for free, by canceling every login that has to wait.
+    /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted
+    /// at once, a client could guess for free, by canceling every login that has to wait.
     pub(crate) async fn verify(
         &self,
         client: Client,
@@ -218,7 +227,9 @@ fn dummy_hash(cost: u32) -> String {
     format!("$2a${cost:02}${}{}", ".".repeat(22), ".".repeat(31))
 }
 
-/// Compares a password with a hash, and always spends the rounds of a hash of cost `ceiling`, even if the hash is cheaper or missing. A hash of cost `n` needs 2ⁿ rounds, so one dummy hash for each cost in `n..ceiling` makes up the difference.
+/// Compares a password with a hash, and always spends the rounds of a hash of cost `ceiling`, even if the
+/// hash is cheaper or missing. A hash of cost `n` needs 2ⁿ rounds, so one dummy hash for each cost in
+/// `n..ceiling` makes up the difference.
 fn compare(hash: Option<&str>, ceiling: u32, mut matches_hash: impl FnMut(&str) -> bool) -> bool {
     match hash.and_then(|hash| Some((hash, cost_of(hash)?))) {
         Some((hash, cost)) => {
@@ -339,7 +350,8 @@ mod tests {
         assert_eq!(Passwords::new(32).cost, DEFAULT_COST);
     }
 
-    /// The test counts rounds instead of measuring time. Users with a hash of any cost, users with an invalid hash, and unknown users all cost the same.
+    /// The test counts rounds instead of measuring time. Users with a hash of any cost, users with an invalid
+    /// hash, and unknown users all cost the same.
     #[test]
     fn every_check_costs_as_much_as_the_most_expensive_hash() {
         let rounds = |hash: Option<&str>, ceiling: u32| {

@@ -1,8 +1,12 @@
-//! Enables authentication before the first client is accepted, if `CAIRN_ROOT_PASSWORD` or `ETCD_ROOT_PASSWORD` is set.
+//! Enables authentication before the first client is accepted, if `CAIRN_ROOT_PASSWORD` or
+//! `ETCD_ROOT_PASSWORD` is set.
 //!
-//! Bitnami's image honors `ETCD_ROOT_PASSWORD`, but etcd's own image ignores it. So that variable may be a leftover, and enforcing it would lock out the clients of a cluster in use. [`PasswordSetup::effect`] decides whether it is enforced.
+//! Bitnami's image honors `ETCD_ROOT_PASSWORD`, but etcd's own image ignores it. So that variable may be a
+//! leftover, and enforcing it would lock out the clients of a cluster in use. [`PasswordSetup::effect`]
+//! decides whether it is enforced.
 //!
-//! In a container, a password also *opens the port*: unless the settings choose a client address, the member listens on all interfaces instead of only on localhost.
+//! In a container, a password also *opens the port*: unless the settings choose a client address, the member
+//! listens on all interfaces instead of only on localhost.
 
 use std::fmt;
 use std::sync::Once;
@@ -30,7 +34,8 @@ pub struct PasswordSetup {
     pub joins_otherwise: bool,
     /// `ALLOW_NONE_AUTHENTICATION` opens the port with or without a password.
     pub allows_no_password: bool,
-    /// The data directory is at the path of neither Bitnami's image nor Cairn's, so the cluster may have run in etcd's image, which ignores the password.
+    /// The data directory is at the path of neither Bitnami's image nor Cairn's, so the cluster may have run
+    /// in etcd's image, which ignores the password.
     pub may_be_etcds_image: bool,
 }
 
@@ -51,7 +56,8 @@ impl PasswordSetup {
         !(self.has_port || self.has_join || self.allows_no_password)
     }
 
-    /// Decides what the password does. `is_in_use` is true if the cluster has been written to, so that it may have clients without a password. `was_added` is true unless this process is an initial member.
+    /// Decides what the password does. `is_in_use` is true if the cluster has been written to, so that it may
+    /// have clients without a password. `was_added` is true unless this process is an initial member.
     #[rustfmt::skip]
     fn effect(self, is_in_use: bool, was_added: bool) -> Effect {
         match self {
@@ -63,7 +69,9 @@ impl PasswordSetup {
         }
     }
 
-    /// Whether this process was added to an existing cluster. Most initial members are recognized by their IDs. Any other process counts as added, unless its files record that it created the cluster and none of its flags makes it join one.
+    /// Whether this process was added to an existing cluster. Most initial members are recognized by their
+    /// IDs. Any other process counts as added, unless its files record that it created the cluster and none
+    /// of its flags makes it join one.
     fn was_added(self, has_initial_ids: bool, created_cluster: bool) -> bool {
         !has_initial_ids && (self.has_join || self.joins_otherwise || !created_cluster)
     }
@@ -75,7 +83,8 @@ pub struct RootPassword {
     text: String,
     /// The settings that decide the password's effect.
     pub setup: PasswordSetup,
-    /// Whether the data directory records that this member created its cluster, or was restored. It is set during the start.
+    /// Whether the data directory records that this member created its cluster, or was restored. It is set
+    /// during the start.
     pub(crate) created_cluster: bool,
 }
 
@@ -103,7 +112,10 @@ impl RootPassword {
     }
 }
 
-/// Whether the IDs prove that member `id` is an initial member. Such a member's ID is a hash of its first peer URLs and the token, and the cluster ID is a hash of the initial members' IDs. The check of the cluster ID still works after the URLs have changed, as they do when a lone or restored member gets `--join`.
+/// Whether the IDs prove that member `id` is an initial member. Such a member's ID is a hash of its first
+/// peer URLs and the token, and the cluster ID is a hash of the initial members' IDs. The check of the
+/// cluster ID still works after the URLs have changed, as they do when a lone or restored member gets
+/// `--join`.
 fn is_initial_member(id: u64, cluster: &Cluster, stored_cluster_id: u64, token: &str) -> bool {
     cluster.members.get(&id).is_some_and(|own| {
         id == member_id(&own.peer_urls, token)
@@ -118,7 +130,8 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// The current effect of the member's password, or None once authentication is enabled. A new cluster accepts no client before authentication is enabled, so it stays at revision 1 until then, even across restarts.
+/// The current effect of the member's password, or None once authentication is enabled. A new cluster accepts
+/// no client before authentication is enabled, so it stays at revision 1 until then, even across restarts.
 fn effect(member: &Member) -> Option<Effect> {
     let password = member.config().root_password.as_ref().filter(|_| !member.auth().is_enabled())?;
     Some(password.effect(member, member.store().current_revision() > 1))
@@ -132,17 +145,20 @@ pub fn password_advice(member: &Member) -> Option<&'static str> {
     )
 }
 
-/// Whether only local clients may connect, because the password that has opened the client port does not protect it.
+/// Whether only local clients may connect, because the password that has opened the client port does not
+/// protect it.
 pub fn is_port_unprotected(member: &Member) -> bool {
     effect(member) == Some(Effect::LocalOnly)
 }
 
-/// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
+/// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all
+/// members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
     if effect(member) == Some(Effect::EnableAuthentication)
         && password.effect(member, true) != Effect::EnableAuthentication
     {
-        // The effect depends on whether the cluster has data, which a new member knows only once it has caught up.
+        // The effect depends on whether the cluster has data, which a new member knows only once it has
+        // caught up.
         member.published().await;
     }
     if let Some(advice) = password_advice(member) {
@@ -188,7 +204,8 @@ async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> 
 mod tests {
     use super::*;
 
-    /// Every combination of the settings, of the use of the cluster, and of the evidence that the IDs and the files give of an initial member.
+    /// Every combination of the settings, of the use of the cluster, and of the evidence that the IDs and the
+    /// files give of an initial member.
     fn combinations() -> impl Iterator<Item = (PasswordSetup, [bool; 3])> {
         (0..1 << 8).map(|bits: u32| {
             let [has_port, has_join, joins_otherwise, allows_no_password, may_be_etcds_image, rest @ ..] =

@@ -1,6 +1,9 @@
-//! Remembers which password has matched a hash, so that clients that reconnect together need bcrypt once for each user.
+//! Remembers which password has matched a hash, so that clients that reconnect together need bcrypt once for
+//! each user.
 //!
-//! Only an HMAC of the password is kept, in memory, with a random key. The HMAC is filed under the bcrypt hash that it has matched. A new password, or a new user of the same name, has another hash, so a stale HMAC can never log a client in.
+//! Only an HMAC of the password is kept, in memory, with a random key. The HMAC is filed under the bcrypt
+//! hash that it has matched. A new password, or a new user of the same name, has another hash, so a stale
+//! HMAC can never log a client in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

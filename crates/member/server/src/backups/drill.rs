@@ -1,4 +1,5 @@
-//! The restore drill: a test restore of the newest backup. It uses only the memory and the disk space that clients do not need.
+//! The restore drill: a test restore of the newest backup. It uses only the memory and the disk space that
+//! clients do not need.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -13,10 +14,12 @@ use crate::member::Member;
 /// The disk space that must be available at each check while the drill runs.
 const DISK_STEP: u64 = 16 << 20;
 
-/// Restores `route` into a temporary directory beside the member's data, and compares the hashes of the two stores. Blocks the calling thread.
+/// Restores `route` into a temporary directory beside the member's data, and compares the hashes of the two
+/// stores. Blocks the calling thread.
 ///
 /// # Errors
-/// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Any other error means that the restore has failed.
+/// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Any other error means that
+/// the restore has failed.
 pub(crate) fn run(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) -> Result<(), Error> {
     let _paced = member.backend().give_way();
     let result = restore(member, archive, route, runtime);
@@ -39,17 +42,20 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
     controllers::backups::check_drill(expected, route, &restored?)
 }
 
-/// Estimates the memory and the disk space of a drill from the member's own state, which is about what the drill restores.
+/// Estimates the memory and the disk space of a drill from the member's own state, which is about what the
+/// drill restores.
 fn needs(member: &Member, route: &Route) -> Needs {
     let versions = member.store().sizes(&KeyRange::all()).versions as usize;
     let leases = member.lessor().lock().len();
-    // The restored store starts at the size of the full backup, and reaches that of the member's store. Both sizes get a margin.
+    // The restored store starts at the size of the full backup, and reaches that of the member's store. Both
+    // sizes get a margin.
     let first = (route.full.size / 4).saturating_mul(5);
     let last = member.backend().size_in_use() / 2 * 3;
     Needs { memory: backup::drill_memory(route, versions, leases), disk: first.max(last).max(DISK_STEP) }
 }
 
-/// Removes the drill's files, and frees their space in steps. If that fails, the member's next start removes them.
+/// Removes the drill's files, and frees their space in steps. If that fails, the member's next start removes
+/// them.
 fn remove(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if let Ok(file) = File::options().write(true).open(entry.path()) {

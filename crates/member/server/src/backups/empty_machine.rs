@@ -1,6 +1,9 @@
-//! Gives `--restore-if-empty` the facts that it checks before it restores a backup onto a machine without data: whether a cluster still runs at the peer URLs, and what the other machines report.
+//! Gives `--restore-if-empty` the facts that it checks before it restores a backup onto a machine without
+//! data: whether a cluster still runs at the peer URLs, and what the other machines report.
 //!
-//! An *objection* is another machine's reason against starting an empty cluster, such as backups that only it can see. A *hold* is a record in the data directory that blocks the restore, because an earlier start has found the cluster running.
+//! An *objection* is another machine's reason against starting an empty cluster, such as backups that only it
+//! can see. A *hold* is a record in the data directory that blocks the restore, because an earlier start has
+//! found the cluster running.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;

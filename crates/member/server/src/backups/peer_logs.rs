@@ -1,4 +1,5 @@
-//! Reads committed entries from the WAL of other members, for a leader whose own WAL begins after the end of the backups.
+//! Reads committed entries from the WAL of other members, for a leader whose own WAL begins after the end of
+//! the backups.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::member::Member;
 /// The time without data after which a request fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the backups wait for a connected member that does not respond. After that, a gap in the backups does less harm than a further delay.
+/// How long the backups wait for a connected member that does not respond. After that, a gap in the backups
+/// does less harm than a further delay.
 const MAX_WAIT: Duration = Duration::from_secs(120);
 
 /// The WALs of the other members.
@@ -47,7 +49,8 @@ impl PeerLogs {
                 Err(LogError::NoResponse(error)) => {
                     no_response = Some(format!("cannot read the WAL of member {}: {error}", peer.name));
                 }
-                // The peer runs etcd, or shares no credential with this member. A retry would only delay the next full backup.
+                // The peer runs etcd, or shares no credential with this member. A retry would only delay the
+                // next full backup.
                 Err(LogError::Refused(error)) => {
                     tracing::warn!(name = peer.name, error, "cannot read a member's WAL for the backups");
                 }

@@ -1,4 +1,5 @@
-//! The problems that `cairn status` reports about the scheduled backups: failures, overdue backups and drills, and gaps.
+//! The problems that `cairn status` reports about the scheduled backups: failures, overdue backups and
+//! drills, and gaps.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use backup::{Schedule, Status, time_text};
 
 use crate::member::Member;
 
-/// The seconds by which an increment may be late before that is a problem. `DRILL_LATE` is the limit for a drill.
+/// The seconds by which an increment may be late before that is a problem. `DRILL_LATE` is the limit for a
+/// drill.
 const BACKUP_LATE: i64 = 600;
 const DRILL_LATE: i64 = 7_200;
 
@@ -33,7 +35,8 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
         .collect()
 }
 
-/// The problems that follow from the status of the backups. Nothing counts as overdue until the leader, elected at `elected`, has had time to do it. So a cluster that was stopped for a day raises no warning.
+/// The problems that follow from the status of the backups. Nothing counts as overdue until the leader,
+/// elected at `elected`, has had time to do it. So a cluster that was stopped for a day raises no warning.
 fn status_problems(
     status: &Status,
     increments: Duration,

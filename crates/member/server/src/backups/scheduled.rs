@@ -1,4 +1,5 @@
-//! Runs the scheduled backups, with this member as their [`Source`]. They have a thread and a runtime of their own, so that a slow or unreachable bucket delays no client.
+//! Runs the scheduled backups, with this member as their [`Source`]. They have a thread and a runtime of
+//! their own, so that a slow or unreachable bucket delays no client.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -32,7 +33,9 @@ use crate::spawn;
 /// How many pieces of a full backup are read ahead of the upload.
 const READ_AHEAD: usize = 8;
 
-/// The intervals between checks of the other clusters' backups at `--backup-url`. The interval starts at the first value, and stays there while a problem is critical. Otherwise it grows to the second value while there is a warning, and to the third without one.
+/// The intervals between checks of the other clusters' backups at `--backup-url`. The interval starts at the
+/// first value, and stays there while a problem is critical. Otherwise it grows to the second value while
+/// there is a warning, and to the third without one.
 const CHECK_INTERVALS: [Duration; 3] =
     [Duration::from_secs(25), Duration::from_secs(600), Duration::from_secs(3_600)];
 
@@ -113,7 +116,8 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let Origin { parent, state, failover, .. } = member.identity.at_start.identity.origin.clone();
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
     let may_be_empty = state.is_none() && !member.config().allow_empty_start;
-    // A directory that was converted from etcd may have been restored by etcd's tools, which leave no record of that.
+    // A directory that was converted from etcd may have been restored by etcd's tools, which leave no record
+    // of that.
     let was_converted = member.config().dir().converted().is_ok_and(|kept| !kept.is_empty());
     let beginning = DataOrigin {
         parent,
@@ -149,7 +153,8 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     Ok(())
 }
 
-/// Keeps the warnings about other clusters' backups current, once this member has written its own. Never returns.
+/// Keeps the warnings about other clusters' backups current, once this member has written its own. Never
+/// returns.
 async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: bool) {
     let shared = &member.scheduled_backups;
     let cluster = member.cluster_id();
@@ -202,7 +207,8 @@ pub(crate) fn wind_down(member: &Member) {
     }
 }
 
-/// Stops the backup thread, which first backs up all that the member has applied. `began` is the time at which the member began to stop.
+/// Stops the backup thread, which first backs up all that the member has applied. `began` is the time at
+/// which the member began to stop.
 pub(crate) fn finish(member: &Member, began: Duration) {
     member.time_index().sample(unix_time());
     backups::finish(&member.scheduled_backups.control, member.now().saturating_sub(began));
@@ -257,7 +263,8 @@ pub enum BackUpError {
     Writer(#[from] backup::RequestError),
 }
 
-/// Writes a full backup now. With `start_over`, writes it even to a location that lacks the cluster's earlier backups.
+/// Writes a full backup now. With `start_over`, writes it even to a location that lacks the cluster's earlier
+/// backups.
 ///
 /// # Errors
 /// The member has no `--backup-url` or does not lead, or the backup failed.
@@ -367,7 +374,8 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
-        // After a promotion, a further increment would make this timeline compete with that of the promoted replica. The last increment of a member that is stopping does not.
+        // After a promotion, a further increment would make this timeline compete with that of the promoted
+        // replica. The last increment of a member that is stopping does not.
         if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
             return Err(Error::local(
                 "a promoted replica has replaced this cluster, and now writes the backups",

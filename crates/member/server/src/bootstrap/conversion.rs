@@ -72,7 +72,8 @@ fn initial_member(config: &Config) -> InitialMember {
     InitialMember { member, cluster_id: cluster_id(&[id]) }
 }
 
-/// Finishes an interrupted restore, or an interrupted replacement of the `member` directory. This is a start's first access to the files, so its errors include advice on file permissions.
+/// Finishes an interrupted restore, or an interrupted replacement of the `member` directory. This is a
+/// start's first access to the files, so its errors include advice on file permissions.
 pub(crate) fn recover(dir: &DataDir) -> Result<(), StartError> {
     Ok(dir.recover().map_err(migrate::Error::from)?)
 }

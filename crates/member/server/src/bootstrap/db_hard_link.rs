@@ -1,6 +1,10 @@
-//! Maintains `member/snap/db`, the path of etcd's database, as a [hard link](DbHardLink) to Cairn's database. Scripts and runbooks for etcd test, delete or replace that file, and a start must respect what they have done. [`migrate::etcd_folders`] has the cases.
+//! Maintains `member/snap/db`, the path of etcd's database, as a [hard link](DbHardLink) to Cairn's database.
+//! Scripts and runbooks for etcd test, delete or replace that file, and a start must respect what they have
+//! done. [`migrate::etcd_folders`] has the cases.
 //!
-//! The link exists if scripts for etcd may manage the member: the member was converted from etcd, was started or restored by a binary with one of etcd's names, or already has such a file. Other members have no link, so that earlier releases can open their directories.
+//! The link exists if scripts for etcd may manage the member: the member was converted from etcd, was started
+//! or restored by a binary with one of etcd's names, or already has such a file. Other members have no link,
+//! so that earlier releases can open their directories.
 
 use datadir::{DbHardLink, MemberState};
 use migrate::etcd_folders;
@@ -8,7 +12,8 @@ use migrate::etcd_folders;
 use super::{StartError, file_time};
 use crate::config::Config;
 
-/// Creates or repairs the hard link, if the member needs one. `holder` is what was at that path before the database was opened. A failure is only logged, since a member can run without the link.
+/// Creates or repairs the hard link, if the member needs one. `holder` is what was at that path before the
+/// database was opened. A failure is only logged, since a member can run without the link.
 pub(super) fn keep(config: &Config, state: &MemberState, holder: DbHardLink) {
     let dir = config.dir();
     let is_wanted = holder != DbHardLink::Missing

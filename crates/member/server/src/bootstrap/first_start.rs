@@ -1,6 +1,8 @@
 //! The first start of a member, which creates a cluster with others or joins one.
 //!
-//! The initial members of a cluster need not communicate: each computes the same IDs and first entries from the same flags, so their logs are equal before the first message. A member that joins later starts with an empty log. It gets its ID from the other members, which assigned the ID at `member add`.
+//! The initial members of a cluster need not communicate: each computes the same IDs and first entries from
+//! the same flags, so their logs are equal before the first message. A member that joins later starts with an
+//! empty log. It gets its ID from the other members, which assigned the ID at `member add`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +33,8 @@ pub(crate) struct FirstStart {
     pub(crate) remotes: Vec<Member>,
 }
 
-/// Computes the identity and the first entries of this member. It may send requests to other members, each with a timeout.
+/// Computes the identity and the first entries of this member. It may send requests to other members, each
+/// with a timeout.
 ///
 /// # Errors
 /// The member can neither create nor join the cluster. The message is etcd's.
@@ -108,7 +111,8 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     let id = own.map(|member| member.id).unwrap_or_default();
     let urls = others_urls(members.values(), &config.duties.name);
     if !urls.is_empty() {
-        // Detects a lost disk: the other members know that a member with this ID has run, and rely on its votes and acknowledgments.
+        // Detects a lost disk: the other members know that a member with this ID has run, and rely on its
+        // votes and acknowledgments.
         let limit = config.bootstrap_timeout;
         let known =
             members::request_from_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true)
@@ -173,8 +177,8 @@ fn join(config: &Config) -> Result<FirstStart, String> {
         return Err("incompatible with current running cluster".to_owned());
     }
     if was_started(&known.members, own) {
-        // A member with this id has given votes and acknowledgements that an empty disk does not have: it could vote
-        // twice, and acknowledged entries could be lost.
+        // A member with this id has given votes and acknowledgements that an empty disk does not have: it
+        // could vote twice, and acknowledged entries could be lost.
         return Err(already_bootstrapped(config, own));
     }
     let learners = known.members.iter().filter(|member| member.is_learner).count();
@@ -193,7 +197,8 @@ fn join(config: &Config) -> Result<FirstStart, String> {
     })
 }
 
-/// Matches the cluster's members (`known`) with those of `--initial-cluster` (`named`) by their peer URLs. Returns the ID of the member called `name`.
+/// Matches the cluster's members (`known`) with those of `--initial-cluster` (`named`) by their peer URLs.
+/// Returns the ID of the member called `name`.
 fn find_own_id(named: &BTreeMap<u64, Member>, known: &[Member], name: &str) -> Result<u64, String> {
     if known.len() != named.len() {
         return Err("member count is unequal".to_owned());

@@ -1,4 +1,6 @@
-//! Records two facts by which [`controllers::identity`] recognizes a data directory. The *origin* is the state with which the cluster began: empty, or restored from a certain snapshot. The *directory ID* is a number that peers remember, so that they notice an emptied or replaced disk.
+//! Records two facts by which [`controllers::identity`] recognizes a data directory. The *origin* is the
+//! state with which the cluster began: empty, or restored from a certain snapshot. The *directory ID* is a
+//! number that peers remember, so that they notice an emptied or replaced disk.
 
 use controllers::Signing;
 use controllers::calls::members::{Description, PROBE_TIMEOUT, query};
@@ -11,13 +13,15 @@ use crate::calls::members;
 use crate::config::Config;
 use crate::controller_host::PeerClient;
 
-/// Records the origin at a member's first start. A member that joins copies the origin from the other members.
+/// Records the origin at a member's first start. A member that joins copies the origin from the other
+/// members.
 pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir::Error> {
     let peers = PeerClient::of(config);
     let urls = start.remotes.iter().flat_map(|other| &other.peer_urls);
     let requests = join_all(urls.map(|url| query(&peers, url, Signing::Unsigned, PROBE_TIMEOUT)));
     let responses = members::wait(requests).unwrap_or_default();
-    // A process that is left over from before a restore has the wrong origin. It is recognized by not listing this member.
+    // A process that is left over from before a restore has the wrong origin. It is recognized by not listing
+    // this member.
     let lists_this_member =
         |response: &Description| response.cluster_info.members.iter().any(|other| other.id == start.id);
     let current = responses.into_iter().flatten().filter(lists_this_member);
@@ -29,7 +33,8 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
     })
 }
 
-/// Reads or creates the directory IDs for a data directory in this `state`. `is_new` is true if no leader has written to the member's log.
+/// Reads or creates the directory IDs for a data directory in this `state`. `is_new` is true if no leader has
+/// written to the member's log.
 pub(super) fn directory_ids(config: &Config, state: &MemberState, is_new: bool) -> DirectoryIds {
     let is_forced = config.duties.force_new_cluster && !is_new;
     let restored = state.identity.log_id.filter(|_| !is_forced);

@@ -1,4 +1,5 @@
-//! `--force-new-cluster`, with the files and the network of a real member. [`controllers::recovery`] has the steps.
+//! `--force-new-cluster`, with the files and the network of a real member. [`controllers::recovery`] has the
+//! steps.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,9 @@ use crate::survivors::{self, Search};
 const INSPECTION_ADVICE: &str = "To only read this data with its history, start a copy of it with \
     --listen-peer-urls=http://127.0.0.1:12380, and without --initial-advertise-peer-urls";
 
-/// Whether this process only serves a copy of the data for inspection: it advertises no peer URL, and listens on none of the member's peer ports. Such a copy must show its data as they are, with their history, so its revision is not raised. That happens only if the copy later runs as the member.
+/// Whether this process only serves a copy of the data for inspection: it advertises no peer URL, and listens
+/// on none of the member's peer ports. Such a copy must show its data as they are, with their history, so its
+/// revision is not raised. That happens only if the copy later runs as the member.
 fn is_inspecting_copy(config: &Config, members: &Members) -> bool {
     let default = ControllerSettings::default().peer_urls;
     let is_usual =
@@ -32,7 +35,8 @@ fn is_inspecting_copy(config: &Config, members: &Members) -> bool {
         && !config.peer_ports.iter().any(is_usual)
 }
 
-/// Forces a new cluster if the flag is set, and responds on the peer `ports` meanwhile. Then raises the revision if a forced start requires that, so that clients never see a revision twice.
+/// Forces a new cluster if the flag is set, and responds on the peer `ports` meanwhile. Then raises the
+/// revision if a forced start requires that, so that clients never see a revision twice.
 pub(crate) fn run(config: &Config, ports: &[Listener]) -> Result<(), StartError> {
     super::with_stored(config, |backend, stored| {
         if config.duties.force_new_cluster {
@@ -48,7 +52,8 @@ pub(crate) fn run(config: &Config, ports: &[Listener]) -> Result<(), StartError>
     })
 }
 
-/// Searches backups, members and replicas for newer writes, and then makes this member the only one. `is_responding` is true if this process responds at its own peer URLs meanwhile.
+/// Searches backups, members and replicas for newer writes, and then makes this member the only one.
+/// `is_responding` is true if this process responds at its own peer URLs meanwhile.
 async fn force(
     config: &Config,
     backend: &Backend,
@@ -76,7 +81,8 @@ async fn force(
         let timelines = backups.for_start(facts.needs_backups() && !config.ignore_unreadable_backups).await;
         let standbys = state.peers.standbys.unwrap_or_default().reported.into_keys().collect();
         let mut member_urls = BTreeSet::from_iter(members.others.into_values().flatten());
-        // If this directory is a copy, the real member may still run at its own address, and may have written the backups.
+        // If this directory is a copy, the real member may still run at its own address, and may have written
+        // the backups.
         if !member_urls.is_empty() || !timelines.is_empty() {
             member_urls.extend(members.own);
         }
@@ -100,7 +106,8 @@ async fn force(
     }
 }
 
-/// The error for a forced start while the member `name` runs and has a leader. It lists the operator's options.
+/// The error for a forced start while the member `name` runs and has a leader. It lists the operator's
+/// options.
 fn leader_exists_error(name: &str) -> String {
     format!(
         "{name} is running, and its cluster has a leader, so there is no lost quorum to recover from. Nothing \

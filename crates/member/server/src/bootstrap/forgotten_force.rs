@@ -1,8 +1,13 @@
 //! Detects a `--force-new-cluster` that is left over from an earlier recovery.
 //!
-//! Forcing a new cluster again would remove the members that have joined since, and lose the writes that only they have. So if the last start also had the flag, at the same addresses, the member ignores the flag until the operator deletes the record of that start.
+//! Forcing a new cluster again would remove the members that have joined since, and lose the writes that only
+//! they have. So if the last start also had the flag, at the same addresses, the member ignores the flag
+//! until the operator deletes the record of that start.
 //!
-//! The exception is a cluster of two voters, in which cluster managers force the surviving voter after every failure. Each of two voters has every acknowledged write. So the member waits five seconds for the other voter, and forces a new cluster if there is no response. If the other voter has never started, the member does not wait.
+//! The exception is a cluster of two voters, in which cluster managers force the surviving voter after every
+//! failure. Each of two voters has every acknowledged write. So the member waits five seconds for the other
+//! voter, and forces a new cluster if there is no response. If the other voter has never started, the member
+//! does not wait.
 
 use std::time::Duration;
 
@@ -76,7 +81,8 @@ pub(crate) async fn check(
         hint,
         "waiting for the members that were added since --force-new-cluster was first used"
     );
-    // Machines that share their settings may all be waiting here, so this one responds to their requests meanwhile.
+    // Machines that share their settings may all be waiting here, so this one responds to their requests
+    // meanwhile.
     let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
     for port in ports {
         let waiting = waiting.clone();
@@ -106,7 +112,8 @@ fn ignore_flag(config: &mut Config) {
     config.duties.is_force_ignored = true;
 }
 
-/// Whether the data directory is a copy: it runs at other addresses than at the last forced start (`forced`). A member that has moved to the peer URLs that the cluster has stored for it (`own`) is not a copy.
+/// Whether the data directory is a copy: it runs at other addresses than at the last forced start (`forced`).
+/// A member that has moved to the peer URLs that the cluster has stored for it (`own`) is not a copy.
 fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     if *forced == Addresses::default() {
         return false;

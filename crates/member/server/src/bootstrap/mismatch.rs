@@ -1,6 +1,7 @@
 //! Explains why a process cannot run with its data directory.
 //!
-//! A lost WAL or database counts as damage. The member has given votes and acknowledgments that it no longer has on disk. So it is repaired or replaced, and never starts under its ID with the remaining files.
+//! A lost WAL or database counts as damage. The member has given votes and acknowledgments that it no longer
+//! has on disk. So it is repaired or replaced, and never starts under its ID with the remaining files.
 
 use controllers::start::Mismatch;
 use datadir::{Action, DataDir, Denied, Kind};
@@ -59,7 +60,8 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
             config.data_dir.display(),
             config.dir().unfinished_restore().unwrap_or_default().display()
         )),
-        // The WAL belongs to another running member. This must not count as damage, or a repair would move that WAL away.
+        // The WAL belongs to another running member. This must not count as damage, or a repair would move
+        // that WAL away.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {
             let what = format!(

@@ -1,4 +1,5 @@
-//! Checks `--backup-url` before a member creates a cluster. If backups of a cluster with the same initial members exist, the disks were probably lost, and an empty start would hide that.
+//! Checks `--backup-url` before a member creates a cluster. If backups of a cluster with the same initial
+//! members exist, the disks were probably lost, and an empty start would hide that.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use super::first_start::initial_members;
 use crate::config::Config;
 use crate::controller_host::PeerClient;
 
-/// How long one check waits for the backups. Between two checks, the other initial members are queried, since they may already run the cluster.
+/// How long one check waits for the backups. Between two checks, the other initial members are queried, since
+/// they may already run the cluster.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 type Read = Pin<Box<dyn Future<Output = Result<Option<String>, backup::Error>> + Send>>;
@@ -27,7 +29,8 @@ pub(crate) struct OwnBackups {
 }
 
 impl OwnBackups {
-    /// Checks whether the cluster of the initial members in `config` has backups that no running member continues.
+    /// Checks whether the cluster of the initial members in `config` has backups that no running member
+    /// continues.
     pub(crate) async fn check(&mut self, config: &Config) -> Result<StepResult, StartError> {
         let initial_members = initial_members(&config.duties.initial_cluster, &config.cluster_token)
             .map_err(|error| StartError::Cluster(error.to_string()))?;

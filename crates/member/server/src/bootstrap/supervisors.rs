@@ -1,6 +1,8 @@
-//! Recognizes the data directories of RKE2 and Gardener. These *supervisors* start etcd and also parse its database file, which a conversion removes.
+//! Recognizes the data directories of RKE2 and Gardener. These *supervisors* start etcd and also parse its
+//! database file, which a conversion removes.
 //!
-//! A supervisor fails only at its next start, long after the switch to Cairn seemed to work. It runs outside the member's container, so the path of the data directory is the only sign of it.
+//! A supervisor fails only at its next start, long after the switch to Cairn seemed to work. It runs outside
+//! the member's container, so the path of the data directory is the only sign of it.
 
 use std::path::Path;
 
@@ -8,7 +10,8 @@ use datadir::{DataDir, Fact, Replacement};
 
 use super::StartError;
 
-/// For each supervisor: the suffix of its data directory, its name with what goes wrong, and the time at which the operator must export the data to etcd's format.
+/// For each supervisor: the suffix of its data directory, its name with what goes wrong, and the time at
+/// which the operator must export the data to etcd's format.
 const SUPERVISORS: [(&str, &str, &str); 2] = [
     (
         "server/db/etcd",
@@ -35,10 +38,12 @@ pub fn supervisor_warning(data_dir: &Path) -> Option<String> {
     ))
 }
 
-/// Refuses to convert a supervisor's data directory, unless the operator has allowed that with a marker file, or has exported the directory before.
+/// Refuses to convert a supervisor's data directory, unless the operator has allowed that with a marker file,
+/// or has exported the directory before.
 pub(super) fn check_consent(dir: &DataDir) -> Result<(), StartError> {
     let Some((_, supervisor, _)) = find(dir.root()) else { return Ok(()) };
-    // An export by an earlier release has left no marker, so the files that the export kept count as consent too.
+    // An export by an earlier release has left no marker, so the files that the export kept count as consent
+    // too.
     if dir.state()?.deployment.allows_conversion || dir.kept(&Replacement::ToEtcd).member.exists() {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Compares two lists of URLs as etcd does: host names are resolved, so `http://127.0.0.1:2380` equals a URL whose name
-//! has that address.
+//! Compares two lists of URLs as etcd does: host names are resolved, so `http://127.0.0.1:2380` equals a URL
+//! whose name has that address.
 
 /// True if each URL of one list has an equal one in the other.
 pub(crate) fn equal(some: &[String], others: &[String]) -> bool {
@@ -15,7 +15,8 @@ pub(crate) fn equal(some: &[String], others: &[String]) -> bool {
         || sorted(some, resolved) == sorted(others, resolved)
 }
 
-/// Replaces the host name in a URL by its address. `localhost`, and a name that cannot be resolved, stay as they are.
+/// Replaces the host name in a URL by its address. `localhost`, and a name that cannot be resolved, stay as
+/// they are.
 fn resolved(url: &str) -> String {
     let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
     let (host, path) = place.split_once('/').map_or((place, ""), |(host, path)| (host, path));

@@ -1,4 +1,5 @@
-//! The peer requests that renew leases and read their remaining time. Only the leader measures the time of leases, so followers forward these requests to it. This module has both sides.
+//! The peer requests that renew leases and read their remaining time. Only the leader measures the time of
+//! leases, so followers forward these requests to it. This module has both sides.
 
 use std::time::Duration;
 
@@ -28,13 +29,15 @@ const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
 /// The path that returns the remaining time of a lease.
 const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
-/// The query parameter with the term in which the sender confirms the leadership by itself, which saves the leader a read round. etcd ignores the parameter.
+/// The query parameter with the term in which the sender confirms the leadership by itself, which saves the
+/// leader a read round. etcd ignores the parameter.
 const CONFIRMS: &str = "confirms=";
 
 /// The longest request, in bytes (etcd's number).
 const MAX_REQUEST: usize = 64 * 1024;
 
-/// The most bytes that one lease ID occupies in a batch: a length, a tag, and the varint of a negative number.
+/// The most bytes that one lease ID occupies in a batch: a length, a tag, and the varint of a negative
+/// number.
 const LONGEST_ID: usize = 1 + 1 + 10;
 const _: () = assert!(MAX_FORWARDED * LONGEST_ID <= MAX_REQUEST);
 
@@ -125,7 +128,8 @@ pub(crate) async fn request_time_to_live(
     Ok(success_body(response)?.and_then(|body| read_time(body, request.id)))
 }
 
-/// Decodes the response for lease `id`. Returns None for any other body, such as that of an unrelated server at the leader's URL.
+/// Decodes the response for lease `id`. Returns None for any other body, such as that of an unrelated server
+/// at the leader's URL.
 fn read_time(body: Bytes, id: i64) -> Option<LeaseTimeToLiveResponse> {
     let response = LeaseInternalResponse::decode(body).ok()?.lease_time_to_live_response;
     response.filter(|response| response.id == id)

@@ -1,4 +1,5 @@
-//! The peer request that reads a process's Raft log. Another process sends it during a forced start or a promotion, or to fill a gap in the backups. It needs no quorum, and returns uncommitted entries too.
+//! The peer request that reads a process's Raft log. Another process sends it during a forced start or a
+//! promotion, or to fill a gap in the backups. It needs no quorum, and returns uncommitted entries too.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -68,7 +69,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// The term of the entry `after`, which was requested, and the entries that follow it. None if the log lacks that entry.
+    /// The term of the entry `after`, which was requested, and the entries that follow it. None if the log
+    /// lacks that entry.
     pub(crate) fn entries_after(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let Some(term) = self.term_before else { return Ok(None) };
         let entries =

@@ -1,4 +1,5 @@
-//! Requests the member list from other members, for a member that does not run yet. The requests block the calling thread, each up to its timeout.
+//! Requests the member list from other members, for a member that does not run yet. The requests block the
+//! calling thread, each up to its timeout.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub(crate) enum Failures {
     Logged,
 }
 
-/// Runs a future on a temporary thread and runtime, and blocks until it is done. Returns None if it cannot run, or panics.
+/// Runs a future on a temporary thread and runtime, and blocks until it is done. Returns None if it cannot
+/// run, or panics.
 pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T> {
     std::thread::scope(|scope| {
         let requesting = scope.spawn(|| {
@@ -29,7 +31,8 @@ pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T
     })
 }
 
-/// Requests the member list from each of `urls` in turn. A member may not have applied the last membership change yet, so this returns the first list that `suits` accepts, or else the first list received.
+/// Requests the member list from each of `urls` in turn. A member may not have applied the last membership
+/// change yet, so this returns the first list that `suits` accepts, or else the first list received.
 ///
 /// # Errors
 /// No member responds. The message is etcd's.

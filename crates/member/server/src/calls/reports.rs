@@ -1,5 +1,5 @@
-//! Reports that a member or a replica fetches from the others, so that its console shows the whole cluster. Only Cairn knows
-//! this request; etcd responds with 404.
+//! Reports that a member or a replica fetches from the others, so that its console shows the whole cluster.
+//! Only Cairn knows this request; etcd responds with 404.
 //!
 //! The bodies are opaque here: the gRPC layer registers the function that produces a report.
 
@@ -20,10 +20,12 @@ use crate::replicas::checks::is_local;
 
 const REPORT: &str = api::access::Route::Report.path();
 
-/// The header with the ID of the member that a request is meant for. Another member may have its address by now.
+/// The header with the ID of the member that a request is meant for. Another member may have its address by
+/// now.
 const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 
-/// The body of Cairn's 404 for an unknown kind of report. It distinguishes an older release of Cairn from etcd.
+/// The body of Cairn's 404 for an unknown kind of report. It distinguishes an older release of Cairn from
+/// etcd.
 const UNKNOWN_KIND: &str = "unknown kind of report";
 
 /// A running replica reports to its source more often than this. After a longer silence it counts as down.
@@ -96,7 +98,8 @@ impl fmt::Display for ReportError {
 impl std::error::Error for ReportError {}
 
 impl Reports {
-    /// Registers the function that turns a request into a report. The function returns None for a request that it does not understand. Only the first registration has an effect.
+    /// Registers the function that turns a request into a report. The function returns None for a request
+    /// that it does not understand. Only the first registration has an effect.
     pub fn register(&self, reporter: impl Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync + 'static) {
         let _ = self.0.set(Arc::new(reporter));
     }
@@ -140,7 +143,8 @@ impl Process {
         }
     }
 
-    /// The process for a replica of the cluster of `member`. The replica's loopback URLs are usable only if the whole cluster is on one machine.
+    /// The process for a replica of the cluster of `member`. The replica's loopback URLs are usable only if
+    /// the whole cluster is on one machine.
     pub fn replica(member: &Member, replica: &Replica) -> Process {
         let cluster = member.cluster();
         let taken = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
@@ -156,7 +160,8 @@ impl Process {
         Process { id: replica.id, name: replica.name.clone(), is_silent, is_replica: true, urls }
     }
 
-    /// Adds a client's token to a request, but only between two members. A request to or from a replica needs no token, since a replica always has a peer's credential, and the replica's port may lack TLS.
+    /// Adds a client's token to a request, but only between two members. A request to or from a replica needs
+    /// no token, since a replica always has a peer's credential, and the replica's port may lack TLS.
     pub(super) fn with_token(
         &self,
         member: &Member,

@@ -1,4 +1,6 @@
-//! The peer request for samples of the time index ([`crate::revision_times`]). A process that was down or behind does not know when the revisions of that period were written. It fills such a *gap* from the other members, or from its sources. etcd does not have this request.
+//! The peer request for samples of the time index ([`crate::revision_times`]). A process that was down or
+//! behind does not know when the revisions of that period were written. It fills such a *gap* from the other
+//! members, or from its sources. etcd does not have this request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +60,8 @@ pub(super) async fn respond(member: &Arc<Member>, body: &[u8]) -> Response<Bytes
 /// The progress of the requests to one peer.
 #[derive(Default)]
 struct PeerProgress {
-    /// This process's count of gaps when the peer last responded. `index` is the index of the newest sample at that time.
+    /// This process's count of gaps when the peer last responded. `index` is the index of the newest sample
+    /// at that time.
     gaps: Option<u64>,
     index: u64,
     retry_at: Duration,

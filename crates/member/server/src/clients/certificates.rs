@@ -1,6 +1,8 @@
 //! Remembers the certificates that clients present, to warn before one expires.
 //!
-//! A connection can outlast its certificate, and many clients can share one common name. So only the newest handshake counts for each pair of name and host. The warning disappears when that client connects with a renewed certificate, or has stayed away for a day.
+//! A connection can outlast its certificate, and many clients can share one common name. So only the newest
+//! handshake counts for each pair of name and host. The warning disappears when that client connects with a
+//! renewed certificate, or has stayed away for a day.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +12,8 @@ use api::cairnpb::Problem;
 use api::limits::CERTIFICATE_NOTICE;
 use api::problems::{Kind, Severity, expiry_in_words};
 
-/// For how long a client without a connection is remembered, in seconds. It is longer than a day, so that a daily job stays reported between its runs.
+/// For how long a client without a connection is remembered, in seconds. It is longer than a day, so that a
+/// daily job stays reported between its runs.
 const ABSENCE: i64 = 25 * 3_600;
 
 /// Clients without a connection are remembered only while there are fewer entries than this.
@@ -63,7 +66,8 @@ impl Certificates {
         }
     }
 
-    /// A warning for each name with a certificate that expires soon. Forgets the clients that have stayed away.
+    /// A warning for each name with a certificate that expires soon. Forgets the clients that have stayed
+    /// away.
     pub(super) fn problems(&mut self, now: i64) -> Vec<Problem> {
         self.0.retain(|_, presented| presented.connections > 0 || presented.is_reported(now));
         let mut expiring = Vec::from_iter(self.0.iter().filter(|(_, presented)| presented.is_reported(now)));
@@ -78,12 +82,14 @@ impl Certificates {
             };
             let host = holder.host.map_or("a Unix socket".to_owned(), |host| host.to_string());
             let when = expiry_in_words(presented.expiry, now)?;
-            // The name is not set as the problem's subject, because the metrics show subjects to every caller.
+            // The name is not set as the problem's subject, because the metrics show subjects to every
+            // caller.
             let problem = Kind::CertificateExpires
                 .with(format!("The certificate {name} of a client at {host} {when}."))
                 .instead("Renew it, and make that client connect again.")
                 .run("cairn clients");
-            // This is only a warning: the cluster itself is not at risk, and some clients renew short-lived certificates by themselves.
+            // This is only a warning: the cluster itself is not at risk, and some clients renew short-lived
+            // certificates by themselves.
             Some(Problem { severity: Severity::Warning.name().to_owned(), ..problem })
         };
         expiring.into_iter().take(MAX_PROBLEMS).filter_map(problem).collect()

@@ -9,7 +9,8 @@ use crate::jobs::Job;
 use crate::member::Member;
 use crate::spawn;
 
-/// The interval at which a defragmentation checks whether an earlier defragmentation or compaction has finished.
+/// The interval at which a defragmentation checks whether an earlier defragmentation or compaction has
+/// finished.
 const BUSY_POLL: Duration = Duration::from_millis(20);
 
 /// Waits until a compaction to `revision` has removed its rows from the disk.
@@ -24,9 +25,9 @@ pub(crate) async fn compacted(member: &Member, revision: i64) {
     .await;
 }
 
-/// Rewrites the store's file without its free space, after the compactions that were requested before and after any
-/// other defragmentation. It does so even for little gain, since free pages still hold deleted values. Blocks the calling
-/// thread.
+/// Rewrites the store's file without its free space, after the compactions that were requested before and
+/// after any other defragmentation. It does so even for little gain, since free pages still hold deleted
+/// values. Blocks the calling thread.
 pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     let _running = Defragmentation::new(&member.defragmentations.0);
     let started = Instant::now();
@@ -36,7 +37,9 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     loop {
         match file.defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
-            // A full disk is ignored only if the copy would gain little. With compression it is an error, because a rollback to an earlier release, or the erasure of a dictionary, may depend on the copy.
+            // A full disk is ignored only if the copy would gain little. With compression it is an error,
+            // because a rollback to an earlier release, or the erasure of a dictionary, may depend on the
+            // copy.
             Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
                 tracing::warn!(
                     %error,

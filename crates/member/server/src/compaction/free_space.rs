@@ -1,6 +1,9 @@
-//! Defragments the database automatically when its file stays *sparse*, which means that much of it is free space. So the operator need not call Defragment.
+//! Defragments the database automatically when its file stays *sparse*, which means that much of it is free
+//! space. So the operator need not call Defragment.
 //!
-//! Space that one rollout has needed will be needed by the next. So the file must stay sparse for hours, unless the disk is short of space, or data that filled the quota have been deleted. Requests continue during a rewrite. If the process exits meanwhile, the next start uses the old file.
+//! Space that one rollout has needed will be needed by the next. So the file must stay sparse for hours,
+//! unless the disk is short of space, or data that filled the quota have been deleted. Requests continue
+//! during a rewrite. If the process exits meanwhile, the next start uses the old file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,16 +17,20 @@ use crate::config::{Compression, Config};
 use crate::jobs::{DISK_RESERVE, Job, Needs, check_start};
 use crate::member::Member;
 
-/// How many consecutive checks must find the file sparse. They last three hours, which covers three automatic compactions, or 36 compactions by Kubernetes.
+/// How many consecutive checks must find the file sparse. They last three hours, which covers three automatic
+/// compactions, or 36 compactions by Kubernetes.
 const SPARSE_CHECKS: u32 = 1_080;
 
-/// How many checks are skipped after a rewrite has failed or the process has exited during one. They last ten minutes.
+/// How many checks are skipped after a rewrite has failed or the process has exited during one. They last ten
+/// minutes.
 const RETRY_CHECKS: u32 = 60;
 
-/// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. The alert uses the file's size, including its free space.
+/// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. The alert uses the
+/// file's size, including its free space.
 const ALERT_PERCENT: u64 = 95;
 
-/// Checks the database periodically until the member stops, and rewrites it if it has the format of an earlier release or too much free space.
+/// Checks the database periodically until the member stops, and rewrites it if it has the format of an
+/// earlier release or too much free space.
 pub(crate) async fn monitor(member: &Arc<Member>) {
     let interval = member.config().space_interval;
     let mut schedule = Schedule::default();
@@ -48,7 +55,8 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
 struct Space {
     is_of_earlier_format: bool,
     is_sparse: bool,
-    /// Whether the disk has less than twice the room that a copy needs. The rewrite is then urgent, since the room may soon be gone.
+    /// Whether the disk has less than twice the room that a copy needs. The rewrite is then urgent, since the
+    /// room may soon be gone.
     is_disk_short: bool,
     /// Whether the file is near the quota only because of its free space.
     is_full_of_free_space: bool,
@@ -66,7 +74,8 @@ enum Decision {
 #[derive(Default)]
 struct Schedule {
     sparse_checks: u32,
-    /// Whether the file was rewritten for being near the quota, since its data were last full. That is done only once, because steady updates make the file grow to the quota again and again.
+    /// Whether the file was rewritten for being near the quota, since its data were last full. That is done
+    /// only once, because steady updates make the file grow to the quota again and again.
     has_shrunk: bool,
     /// The number of checks until the next attempt. `failure` is the reason why the last attempt failed.
     retry_in: u32,
@@ -141,7 +150,8 @@ fn check(member: &Member, schedule: &mut Schedule) {
     }
 }
 
-/// Whether a file of this size fires etcd's alert, although its data leave room for writes. A `quota` of 0 means that there is no quota.
+/// Whether a file of this size fires etcd's alert, although its data leave room for writes. A `quota` of 0
+/// means that there is no quota.
 fn only_looks_full(size: u64, in_use: u64, quota: u64) -> bool {
     quota > 0 && percent(size, quota) >= ALERT_PERCENT && percent(in_use, quota) < ROOM
 }
@@ -198,7 +208,8 @@ pub(crate) fn compresses(config: &Config) -> bool {
     config.compression == Compression::Zstd
 }
 
-/// Logs a warning if the member is about to rewrite compressed `data` without compression, so that the database will grow.
+/// Logs a warning if the member is about to rewrite compressed `data` without compression, so that the
+/// database will grow.
 pub(crate) fn warn_of_decompression(config: &Config, data: Footprint) {
     if let Some(reason) = data.warning(compresses(config)) {
         tracing::warn!(reason, "the database will grow");

@@ -1,4 +1,5 @@
-//! Kept history (`--keep-history`): checks whether the member has the memory and the disk space for it, and describes how far back it reaches.
+//! Kept history (`--keep-history`): checks whether the member has the memory and the disk space for it, and
+//! describes how far back it reaches.
 
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,11 +16,14 @@ use crate::member::Member;
 /// The memory that an old version occupies in the index. The bytes of deleted keys are counted separately.
 const VERSION_BYTES: u64 = 128;
 
-/// How long the space of a temporary file may still be occupied after its removal. It is freed in steps, and some file systems
-/// report that late.
+/// How long the space of a temporary file may still be occupied after its removal. It is freed in steps, and
+/// some file systems report that late.
 const FREEING_TIME: Duration = Duration::from_secs(60);
 
-/// The reason why kept history must be shortened, if there is one (see [`controllers::CompactionHost::shortage`]). Old versions may occupy a quarter of the memory limit, and the disk must have room for a copy of the store. What requests and background jobs occupy does not count: they release it soon, whereas deleted history is lost for good.
+/// The reason why kept history must be shortened, if there is one (see
+/// [`controllers::CompactionHost::shortage`]). Old versions may occupy a quarter of the memory limit, and the
+/// disk must have room for a copy of the store. What requests and background jobs occupy does not count: they
+/// release it soon, whereas deleted history is lost for good.
 pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
     let sizes = member.store().sizes(&KeyRange::all());
     let memory = (sizes.old_versions() * VERSION_BYTES + sizes.deleted_bytes) as usize;
@@ -27,7 +31,8 @@ pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
         return Some("has no more room for it within its --memory-limit");
     }
     let needed = copy_bytes(member) + DISK_RESERVE;
-    // The free space is read before the temporary space, so that a temporary file that grows in between does not cause a false shortage.
+    // The free space is read before the temporary space, so that a temporary file that grows in between does
+    // not cause a false shortage.
     let free = disk_free(member)?;
     let temporary = temporary_bytes(member);
     let temporary = member.compaction.temporary_space.lock().update(member.now(), temporary);
@@ -38,7 +43,8 @@ pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
 fn temporary_bytes(member: &Member) -> u64 {
     let dir = member.config().dir();
     let paths = [dir.drill(), dir.snapshots()].into_iter().flat_map(std::fs::read_dir).flatten().flatten();
-    // After a conversion, etcd's database may remain in the directory of snapshots. That file is not temporary.
+    // After a conversion, etcd's database may remain in the directory of snapshots. That file is not
+    // temporary.
     let paths = paths.map(|entry| entry.path()).filter(|path| *path != dir.etcd_database());
     paths.map(|path| allocated_bytes(&path)).sum::<u64>() + member.backend().file().temporary_bytes()
 }
@@ -47,7 +53,8 @@ fn allocated_bytes(file: &Path) -> u64 {
     file.metadata().map_or(0, |metadata| metadata.blocks() * 512)
 }
 
-/// Tracks the largest measurement of the last [`FREEING_TIME`]. The queue has the time and the value of each measurement that is larger than all later ones.
+/// Tracks the largest measurement of the last [`FREEING_TIME`]. The queue has the time and the value of each
+/// measurement that is larger than all later ones.
 #[derive(Default)]
 pub(super) struct RecentPeak(VecDeque<(Duration, u64)>);
 
@@ -60,7 +67,8 @@ impl RecentPeak {
     }
 }
 
-/// The tenant whose old versions occupy the most space, not counting the tenants nested in it. Returns None if the keys outside all tenants occupy more.
+/// The tenant whose old versions occupy the most space, not counting the tenants nested in it. Returns None
+/// if the keys outside all tenants occupy more.
 fn heaviest_tenant(member: &Member) -> Option<String> {
     let cluster = member.cluster();
     let tenants = cluster.tenancy.tenants();
@@ -83,7 +91,8 @@ fn heaviest_tenant(member: &Member) -> Option<String> {
     (weight > outside).then(|| tenant.name.clone())
 }
 
-/// Describes the kept history. Returns None if this member has no `--keep-history` and the cluster keeps none.
+/// Describes the kept history. Returns None if this member has no `--keep-history` and the cluster keeps
+/// none.
 pub fn kept_history(member: &Member) -> Option<KeptHistory> {
     let cluster = member.cluster();
     let store = member.store();

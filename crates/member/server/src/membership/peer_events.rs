@@ -1,4 +1,5 @@
-//! Connects the member with the peer thread of the crate [`peer`]: handles that thread's events, and keeps its list of peers in step with the member list.
+//! Connects the member with the peer thread of the crate [`peer`]: handles that thread's events, and keeps
+//! its list of peers in step with the member list.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -71,9 +72,12 @@ impl Events for PeerEvents {
         }
     }
 
-    /// Checks a Raft message that came by HTTP POST instead of a peer stream. While this member has a leader, it refuses such a message from a leader of a later term. A real new leader is recognized by its stream, by this member's vote for it, or after the old leader has been silent for an election timeout.
+    /// Checks a Raft message that came by HTTP POST instead of a peer stream. While this member has a leader,
+    /// it refuses such a message from a leader of a later term. A real new leader is recognized by its
+    /// stream, by this member's vote for it, or after the old leader has been silent for an election timeout.
     ///
-    /// An entry that this version cannot decode would stop the member once it is committed. Such entries are accepted only from the leader's stream, since later versions may write them.
+    /// An entry that this version cannot decode would stop the member once it is committed. Such entries are
+    /// accepted only from the leader's stream, since later versions may write them.
     fn check_posted(&self, message: &Message) -> Result<(), SuspectMessage> {
         let Some(member) = self.member() else { return Ok(()) };
         let raft = member.raft();
@@ -228,7 +232,8 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
             Some(_) => {}
         }
     }
-    // Only explicit removals count. A member that joins replays the changes from the beginning, so a peer that is missing from `after` may still be added later.
+    // Only explicit removals count. A member that joins replays the changes from the beginning, so a peer
+    // that is missing from `after` may still be added later.
     for id in after.removed.difference(&before.removed).filter(|id| **id != member.id()) {
         member.leaving.lock().push((*id, Instant::now()));
     }
@@ -237,7 +242,8 @@ pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
     }
 }
 
-/// Disconnects the members that were removed more than an election timeout ago. The delay lets them learn of their removal from the log, and lets a removed leader transfer its leadership.
+/// Disconnects the members that were removed more than an election timeout ago. The delay lets them learn of
+/// their removal from the log, and lets a removed leader transfer its leadership.
 pub(crate) fn disconnect_removed(member: &Member) {
     let timeout = member.config().duties.election_timeout;
     for (id, _) in member.leaving.lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {

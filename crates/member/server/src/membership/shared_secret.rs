@@ -1,13 +1,16 @@
 //! Whether the cluster requires signatures on the peer port.
 //!
-//! A secret is introduced member by member, and until the last one has it, unsigned requests must be accepted. The first member
-//! to which all others have proved the secret turns the requirement on, and from then on it belongs to the cluster:
+//! A secret is introduced member by member, and until the last one has it, unsigned requests must be
+//! accepted. The first member to which all others have proved the secret turns the requirement on, and from
+//! then on it belongs to the cluster:
 //!
 //! - Every member keeps it in its data directory, so it holds after a restart, even if no other member runs.
 //! - Every member announces it, signed, when a peer connects, and that peer adopts it.
 //! - A new member queries it before it writes its first WAL entry or opens its peer port ([`inherit`]).
 //!
-//! The requirement is not stored in the Raft log, because a new member needs it before it can trust any sender of that log. etcd has no cluster secret, so the requirement is never turned on while a member runs etcd. The word `unsigned` in the secret turns it off.
+//! The requirement is not stored in the Raft log, because a new member needs it before it can trust any
+//! sender of that log. etcd has no cluster secret, so the requirement is never turned on while a member runs
+//! etcd. The word `unsigned` in the secret turns it off.
 
 use std::time::{Duration, Instant};
 
@@ -63,7 +66,8 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
     }
 }
 
-/// Requires signatures if they were required before the restart. Call it before the member connects to its peers.
+/// Requires signatures if they were required before the restart. Call it before the member connects to its
+/// peers.
 pub(crate) fn resume(member: &Member) {
     let config = member.config();
     let secret = &config.duties.secret;
@@ -73,7 +77,8 @@ pub(crate) fn resume(member: &Member) {
         }
         return;
     }
-    // The secret is absent or is being removed. The record is cleared, so that a later secret is again introduced member by member.
+    // The secret is absent or is being removed. The record is cleared, so that a later secret is again
+    // introduced member by member.
     if let Err(error) = record(config, false) {
         tracing::warn!(%error, "cannot remove the file which records that the cluster secret is required");
     }
@@ -85,7 +90,8 @@ pub(crate) fn resume(member: &Member) {
     }
 }
 
-/// Requires signatures as soon as all members have proved the secret, or a peer has announced the requirement. Stores the requirement in the data directory.
+/// Requires signatures as soon as all members have proved the secret, or a peer has announced the
+/// requirement. Stores the requirement in the data directory.
 pub(crate) async fn demand_once_shared(member: &Member) {
     let config = member.config();
     if !config.duties.secret.is_set()

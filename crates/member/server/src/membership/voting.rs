@@ -2,7 +2,8 @@
 
 use crate::member::Member;
 
-/// Explains why this member withholds a vote that the cluster may need, and what the operator can do about it.
+/// Explains why this member withholds a vote that the cluster may need, and what the operator can do about
+/// it.
 pub fn withheld_vote_reason(member: &Member) -> Option<String> {
     let raft = member.raft();
     if raft.is_recovering() {
@@ -46,7 +47,8 @@ pub fn withheld_vote_reason(member: &Member) -> Option<String> {
     })
 }
 
-/// Advice for a member whose flags have switched peer TLS on or off, while the cluster still has its former peer URLs.
+/// Advice for a member whose flags have switched peer TLS on or off, while the cluster still has its former
+/// peer URLs.
 pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
     let cluster = member.cluster();
     let stored = &cluster.members.get(&member.id()).filter(|_| cluster.members.len() > 1)?.peer_urls;

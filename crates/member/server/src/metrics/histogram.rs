@@ -1,6 +1,9 @@
 //! A fast histogram of durations, for the metrics that every request updates.
 //!
-//! The Prometheus library's histogram searches its bounds, and adds to a floating-point sum in a loop. The bounds of etcd's histograms double, so here the bucket follows from the bit length of the duration, and the sum is in whole nanoseconds. An observation is then two atomic additions. Each combination of label values is identified by its index, so no string is looked up.
+//! The Prometheus library's histogram searches its bounds, and adds to a floating-point sum in a loop. The
+//! bounds of etcd's histograms double, so here the bucket follows from the bit length of the duration, and
+//! the sum is in whole nanoseconds. An observation is then two atomic additions. Each combination of label
+//! values is identified by its index, so no string is looked up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,7 +50,8 @@ impl Times {
         Self::with_labels(registry, shape, &[], vec![Vec::new()])
     }
 
-    /// A histogram with one time series for each list of label values in `all_series`. A series without observations is not exposed.
+    /// A histogram with one time series for each list of label values in `all_series`. A series without
+    /// observations is not exposed.
     pub(crate) fn with_labels(
         registry: &Registry,
         shape: Shape,

@@ -1,6 +1,9 @@
 //! Counts applied operations, with etcd's names.
 //!
-//! The counting rules are etcd's. Each operation of a transaction counts separately. Each key that is deleted with a lease counts as a delete. Anything with more than one operation counts as a transaction. A DeleteRange counts once, however many keys it finds. The operations are read from the response, which shows the branch that ran.
+//! The counting rules are etcd's. Each operation of a transaction counts separately. Each key that is deleted
+//! with a lease counts as a delete. Anything with more than one operation counts as a transaction. A
+//! DeleteRange counts once, however many keys it finds. The operations are read from the response, which
+//! shows the branch that ran.
 
 use api::etcdserverpb::TxnResponse;
 use api::etcdserverpb::response_op::Response;

@@ -1,4 +1,5 @@
-//! Renders the text that Prometheus scrapes: the registered metrics, and those that are read from the member's state at scrape time.
+//! Renders the text that Prometheus scrapes: the registered metrics, and those that are read from the
+//! member's state at scrape time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
@@ -203,7 +204,8 @@ fn health(member: &Member, to: &Readings) {
         raft.pending() as f64,
     );
     to.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", raft.leader_changes() as f64);
-    // A missing quota, as on a replica, is reported as infinite. With 0, etcd's alerts would find the database over its quota.
+    // A missing quota, as on a replica, is reported as infinite. With 0, etcd's alerts would find the
+    // database over its quota.
     let limit = if member.quota() == 0 { f64::INFINITY } else { member.quota() as f64 };
     to.gauge(
         "etcd_server_quota_backend_bytes",
@@ -245,7 +247,8 @@ fn machine(member: &Member, to: &Readings) {
     to.0.register(Box::new(gauges)).expect("a metric name used once");
 }
 
-/// The checksum by which an alert compares the settings of members. A replica has none, because fewer of its settings must match.
+/// The checksum by which an alert compares the settings of members. A replica has none, because fewer of its
+/// settings must match.
 fn settings(member: &Member, to: &Readings) {
     if !member.replication.is_replica() {
         to.gauge(
@@ -413,7 +416,8 @@ fn versions(member: &Member, to: &Readings) {
     );
     to.labelled("cairn_server_version", "Cairn's own version.", "server_version", env!("CARGO_PKG_VERSION"));
     if let Some(version) = &member.cluster().version {
-        // The label has only the major and minor version, since the patch version makes no difference to a cluster.
+        // The label has only the major and minor version, since the patch version makes no difference to a
+        // cluster.
         let version = version.rsplit_once('.').map_or(version.as_str(), |(feature, _)| feature);
         to.labelled("etcd_cluster_version", "The cluster's version.", "cluster_version", version);
     }
@@ -469,7 +473,9 @@ fn optional_features(member: &Member, to: &Readings) {
     }
 }
 
-/// The metrics of the fence, of this replica, and of the replicas that follow this process. A cluster that never had a replica exports only the member's name. By that name, an alert sees that a former replica has become a member, and is not missing.
+/// The metrics of the fence, of this replica, and of the replicas that follow this process. A cluster that
+/// never had a replica exports only the member's name. By that name, an alert sees that a former replica has
+/// become a member, and is not missing.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
     let is_replica = member.replication.is_replica();

@@ -1,6 +1,9 @@
-//! Before an unplanned promotion, a replica fetches the newer entries that have survived in the backups, on members or on other replicas. These are the *survivors*.
+//! Before an unplanned promotion, a replica fetches the newer entries that have survived in the backups, on
+//! members or on other replicas. These are the *survivors*.
 //!
-//! There are two phases. The running replica compares its log with the survivors without storing anything, so that a refused promotion changes nothing. The start that makes it a member then fetches the entries, but only from the survivors that had newer ones.
+//! There are two phases. The running replica compares its log with the survivors without storing anything, so
+//! that a refused promotion changes nothing. The start that makes it a member then fetches the entries, but
+//! only from the survivors that had newer ones.
 
 use std::convert::Infallible;
 
@@ -99,7 +102,8 @@ async fn compare_running(
     (verdict, text, catch_up)
 }
 
-/// Fetches and stores the entries, during the start. The promotion is already decided, so it continues without the members and replicas that have been lost since the check.
+/// Fetches and stores the entries, during the start. The promotion is already decided, so it continues
+/// without the members and replicas that have been lost since the check.
 pub(super) fn take(
     config: &Config,
     backend: &Backend,

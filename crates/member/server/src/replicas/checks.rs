@@ -1,4 +1,5 @@
-//! The checks before a replica is promoted. A check fails only if the promotion would lose data, leave two clusters that accept writes, or create a cluster that no client can use. Any other finding is a warning.
+//! The checks before a replica is promoted. A check fails only if the promotion would lose data, leave two
+//! clusters that accept writes, or create a cluster that no client can use. Any other finding is a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,9 +25,11 @@ use crate::spawn;
 
 /// The free disk space that the promotion may need for a new WAL.
 const REQUIRED_DISK: u64 = 64 << 20;
-/// How long an unplanned promotion searches for another cluster that accepts writes. A new connection needs several round trips.
+/// How long an unplanned promotion searches for another cluster that accepts writes. A new connection needs
+/// several round trips.
 pub(super) const SEARCH: Duration = Duration::from_secs(8);
-/// The greatest age of the cluster's hash that the check accepts. It is also the timeout of the request with which this replica probes its own peer URL.
+/// The greatest age of the cluster's hash that the check accepts. It is also the timeout of the request with
+/// which this replica probes its own peer URL.
 const RECENT: Duration = Duration::from_secs(1);
 
 type Finding = (Verdict, String);
@@ -40,7 +43,8 @@ pub(super) enum Plan {
     Forced,
 }
 
-/// Runs all checks. For a planned promotion, it also returns the IDs of the members, which have all confirmed that they honor a fence.
+/// Runs all checks. For a planned promotion, it also returns the IDs of the members, which have all confirmed
+/// that they honor a fence.
 pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Vec<PromotionCheck>, Vec<u64>) {
     let is_planned = plan == Plan::Planned;
     let upstream = &follower.upstream;
@@ -60,7 +64,8 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         ),
         Plan::Forced => (ok("not checked, because of --force or --copy"), Vec::new()),
     };
-    // The source is queried further only if it has just responded, because an emergency promotion must not wait for it.
+    // The source is queried further only if it has just responded, because an emergency promotion must not
+    // wait for it.
     let is_connected = match plan {
         Plan::Planned => source.0 == Verdict::Ok,
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
@@ -128,7 +133,8 @@ async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, Strin
     Ok(checked.map_err(|error| format!("the source {error}"))?.members)
 }
 
-/// The message for a promotion that would cause a split brain. `what` describes the other cluster that accepts writes.
+/// The message for a promotion that would cause a split brain. `what` describes the other cluster that
+/// accepts writes.
 pub(super) fn two_sides(what: &str) -> String {
     format!(
         "{what}, so after this promotion two clusters would accept writes. Use --planned to switch over \
@@ -136,7 +142,8 @@ pub(super) fn two_sides(what: &str) -> String {
     )
 }
 
-/// Searches for another cluster that accepts writes, or is about to, and returns the message for it. Queries all sources, all other known replicas, and all members in this replica's data.
+/// Searches for another cluster that accepts writes, or is about to, and returns the message for it. Queries
+/// all sources, all other known replicas, and all members in this replica's data.
 async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<String> {
     let mut urls: BTreeSet<String> = follower.upstream.urls().iter().map(ToString::to_string).collect();
     urls.extend(member.member_urls());
@@ -183,7 +190,8 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
         _ => {}
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
-        // A refusal at another replica's URL is ignored: that URL may be a loopback address, which leads to an unrelated process here.
+        // A refusal at another replica's URL is ignored: that URL may be a loopback address, which leads to
+        // an unrelated process here.
         Err(error @ replica::Error::Refused(_)) if !other_replicas.contains(url) => Some(format!(
             "a source is running and may still accept writes, but cannot be checked: {url} {error}. Correct \
              that, or use --force to promote anyway"
@@ -193,7 +201,8 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
             "{url} belongs to a cluster that has been promoted from this one already"
         ))),
         Ok(source) if source.leader == 0 => None,
-        // At another replica's URL, a different cluster ID means an unrelated process. At any other URL it means a restore, which is reported below.
+        // At another replica's URL, a different cluster ID means an unrelated process. At any other URL it
+        // means a restore, which is reported below.
         Ok(source) if source.cluster_id != member.cluster_id() && other_replicas.contains(url) => None,
         // The process belongs to the cluster before a planned promotion, which is fenced for good.
         Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
@@ -201,7 +210,8 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
             "{url} accepts writes, but its cluster was restored or recreated after this replica copied it. \
              To continue with this replica's data, stop that cluster and run the command again"
         )),
-        // Only a member, whose `path` is empty, counts here. A replica still names the leader for a while after it has been cut off.
+        // Only a member, whose `path` is empty, counts here. A replica still names the leader for a while
+        // after it has been cut off.
         Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} still has a leader"))),
     })
 }
@@ -322,7 +332,9 @@ async fn peer_url(member: &Member, replica_check: Option<&ReplicaCheck>, is_plan
         };
     }
     let text = format!("this replica is not reachable from {from} at {url}");
-    // An unreachable URL is normally a warning: a firewall can be opened later, and the member's URL can be updated. But a handover records this URL permanently, so a planned promotion fails if the URL is certainly wrong.
+    // An unreachable URL is normally a warning: a firewall can be opened later, and the member's URL can be
+    // updated. But a handover records this URL permanently, so a planned promotion fails if the URL is
+    // certainly wrong.
     match is_planned && (reached != 0 || is_local(url)) {
         true => (
             Verdict::Failed,
@@ -341,7 +353,8 @@ async fn peer_url(member: &Member, replica_check: Option<&ReplicaCheck>, is_plan
     }
 }
 
-/// A warning for a replica whose default peer URL is on localhost, so that members on other machines cannot check whether it was promoted.
+/// A warning for a replica whose default peer URL is on localhost, so that members on other machines cannot
+/// check whether it was promoted.
 pub fn standby_advice(member: &Member) -> Option<Problem> {
     member.replication.upstream()?;
     default_url_advice(&member.config().duties.peer_urls, &member.member_urls())
@@ -356,7 +369,8 @@ fn default_url_advice(own: &[String], members: &[String]) -> Option<Problem> {
     is_hidden.then(|| Kind::StandbyUnreachable.with(text))
 }
 
-/// Whether the host of a URL is `localhost`, a loopback address or the unspecified address, which other machines cannot use.
+/// Whether the host of a URL is `localhost`, a loopback address or the unspecified address, which other
+/// machines cannot use.
 pub(crate) fn is_local(url: &str) -> bool {
     let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {
         return false;

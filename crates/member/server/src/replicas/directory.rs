@@ -1,6 +1,8 @@
-//! The steps of a start that create a replica's data directory, or change its role between replica and member.
+//! The steps of a start that create a replica's data directory, or change its role between replica and
+//! member.
 //!
-//! A replica's *record* in the data directory has its ID and its stage: fetched, following, promoting or promoted. A *greeting* is an empty request, to which a source responds with its identity.
+//! A replica's *record* in the data directory has its ID and its stage: fetched, following, promoting or
+//! promoted. A *greeting* is an empty request, to which a source responds with its identity.
 //!
 //! Every change can be interrupted, and the next start repeats it.
 
@@ -49,7 +51,8 @@ pub(crate) fn begin_following(config: &Config, record: Record) -> Result<(), Sta
     write_record(&dir, Record { stage: Stage::Following { claim: None }, ..record })
 }
 
-/// Records the current value of `--replica-of` as outdated, so that later starts ignore the flag while it has this value.
+/// Records the current value of `--replica-of` as outdated, so that later starts ignore the flag while it has
+/// this value.
 pub(crate) fn keep_former_sources(config: &Config) -> Result<(), datadir::Error> {
     if config.replica_of.is_empty() {
         return Ok(());
@@ -58,7 +61,8 @@ pub(crate) fn keep_former_sources(config: &Config) -> Result<(), datadir::Error>
     config.dir().update(|state| state.role.former_sources.clone_from(&config.replica_of))
 }
 
-/// Applies and flushes all entries of the WAL. Returns the cluster ID, the position of the last entry, and the lineage.
+/// Applies and flushes all entries of the WAL. Returns the cluster ID, the position of the last entry, and
+/// the lineage.
 fn apply_and_flush(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError> {
     let backend = open_store(config, &config.dir())?;
     let mut stored = bootstrap::read_stored(config, &backend)?;
@@ -73,7 +77,8 @@ fn apply_and_flush(config: &Config) -> Result<(u64, Position, apply::Lineage), S
     ))
 }
 
-/// Turns a member whose cluster has handed over into a replica. Entries after the handover change no data, so it does not matter whether they are committed.
+/// Turns a member whose cluster has handed over into a replica. Entries after the handover change no data, so
+/// it does not matter whether they are committed.
 pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
     let dir = config.dir();
     let differs_from = dir.state()?.role.handed_over;
@@ -82,13 +87,15 @@ pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
     let record = match dir.has_wal().then(|| apply_and_flush(config)) {
         Some(Ok((cluster_id, ..))) => former(cluster_id),
         Some(Err(error)) if !error.is_damage() => return Err(error),
-        // The WAL is damaged, or missing because an earlier release was interrupted at this step. The replica then fetches all data from the successor.
+        // The WAL is damaged, or missing because an earlier release was interrupted at this step. The replica
+        // then fetches all data from the successor.
         _ => Record { differs_from, ..former(0) },
     };
     write_record(&dir, record)
 }
 
-/// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not notice another history.
+/// Waits until a process at `--join` confirms that its log continues the data of this replica. Raft would not
+/// notice another history.
 pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), StartError> {
     let (cluster_id, position, lineage) = config.dir().lock().map(|_lock| apply_and_flush(config))??;
     let link = link::of(config);
@@ -112,7 +119,8 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
                 Ok((_, None)) => return Ok(()),
                 Ok((source, Some(refusal))) => match refusal.reason() {
                     Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
-                    // That process has not yet learned of the planned promotion that this replica has already followed.
+                    // That process has not yet learned of the planned promotion that this replica has already
+                    // followed.
                     _ if lineage.is_continuous && source.incarnation == lineage.predecessor => {
                         problems
                             .push(format!("{url} still belongs to the cluster from before the promotion"));
@@ -186,7 +194,9 @@ fn begin_log(config: &Config, (id, cluster_id): (u64, u64), backend: &Backend) -
     wal.append_install(&meta, &state).and_then(|()| wal.sync()).map_err(StartError::Wal)
 }
 
-/// Fetches a snapshot, for a new replica or for an existing one (`existing`) whose data differ from the cluster's. If this machine was a member before its cluster moved, `moved_to` has the peer URLs of the new members.
+/// Fetches a snapshot, for a new replica or for an existing one (`existing`) whose data differ from the
+/// cluster's. If this machine was a member before its cluster moved, `moved_to` has the peer URLs of the new
+/// members.
 pub(crate) async fn fetch_data(
     config: &Config,
     existing: Option<&Record>,
@@ -226,7 +236,8 @@ pub(crate) async fn fetch_data(
     }
 }
 
-/// Greets all sources. A source counts as failed if another source has replaced its incarnation, or if it neither has nor continues `incarnation`.
+/// Greets all sources. A source counts as failed if another source has replaced its incarnation, or if it
+/// neither has nor continues `incarnation`.
 async fn greet<'a>(
     config: &Config,
     urls: &[&'a str],
@@ -261,7 +272,8 @@ async fn greet<'a>(
     let sources: Vec<(&str, &Source)> =
         found.iter().filter_map(|(url, source)| Some((*url, source.as_ref().ok()?))).collect();
     for (url, one) in &sources {
-        // Incarnation 0 matches any other, because a lagging member may not know that the first incarnation has begun.
+        // Incarnation 0 matches any other, because a lagging member may not know that the first incarnation
+        // has begun.
         let differs = |other: &Source| {
             one.cluster_id != other.cluster_id
                 || one.incarnation != other.incarnation && one.incarnation.min(other.incarnation) != 0
@@ -286,7 +298,8 @@ impl Drop for NewDataDir<'_> {
     }
 }
 
-/// Tries once to create the replica's data from one source. The outer error is a failure of this machine, and the inner error one of the source.
+/// Tries once to create the replica's data from one source. The outer error is a failure of this machine, and
+/// the inner error one of the source.
 async fn create_from(
     config: &Config,
     record: &Record,
@@ -336,12 +349,15 @@ async fn create_from(
     Ok(Ok(()))
 }
 
-/// The amount by which an unplanned promotion raises the revision of a replica that was current `age` seconds ago. The result must exceed every revision that clients may have seen: those of a restore, which adds a billion, and those of a replica that was promoted earlier.
+/// The amount by which an unplanned promotion raises the revision of a replica that was current `age` seconds
+/// ago. The result must exceed every revision that clients may have seen: those of a restore, which adds a
+/// billion, and those of a replica that was promoted earlier.
 fn revision_bump(age: i64) -> u64 {
     10_000_000_000 + 1_000_000 * age.clamp(0, 1_000_000_000).unsigned_abs()
 }
 
-/// Turns the replica into the only member of a new cluster. It changes the store first, in one transaction, then the WAL, and the record last.
+/// Turns the replica into the only member of a new cluster. It changes the store first, in one transaction,
+/// then the WAL, and the record last.
 pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError> {
     let Stage::Promoting { incarnation, age, failover, catch_up } = record.stage.clone() else {
         unreachable!("a promotion in the stage {:?}", record.stage)

@@ -11,7 +11,8 @@ use super::link;
 use crate::config::Config;
 use crate::{memory, spawn};
 
-/// Downloads and converts a snapshot from the source at `url`, and returns the complete, verified state. `replica` has the request, and the replica's current revision.
+/// Downloads and converts a snapshot from the source at `url`, and returns the complete, verified state.
+/// `replica` has the request, and the replica's current revision.
 pub(super) async fn fetch(
     config: &Config,
     url: &str,
@@ -35,7 +36,8 @@ pub(super) async fn fetch(
         Ok(_) => delivery.finish().await,
         Err(_) => drop(delivery),
     }
-    // The conversion is awaited after a failed download too, so that its files are gone before the next attempt.
+    // The conversion is awaited after a failed download too, so that its files are gone before the next
+    // attempt.
     let converted = match converting {
         Some(converting) => converting.await.map_err(|error| Error::Disk(error.to_string()))?,
         None => Err(damaged("it is empty")),

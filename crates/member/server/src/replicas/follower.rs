@@ -1,4 +1,5 @@
-//! Connects the pipeline of a replica to its source: entries and snapshots come in, proposals and read rounds go out.
+//! Connects the pipeline of a replica to its source: entries and snapshots come in, proposals and read rounds
+//! go out.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,13 +33,15 @@ use crate::spawn;
 /// The interval at which a replica updates its files, and checks for damage.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which a current replica saves the time at which it was current. After a restart, its reported age may be too high by this much.
+/// The interval at which a current replica saves the time at which it was current. After a restart, its
+/// reported age may be too high by this much.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of a replica.
 pub(crate) struct Follower {
     pub(super) upstream: Upstream,
-    /// The ID of the last write that was queued for the WAL. `persisted` has the ID of the last durable write.
+    /// The ID of the last write that was queued for the WAL. `persisted` has the ID of the last durable
+    /// write.
     written: AtomicU64,
     persisted: watch::Sender<u64>,
     /// Held while inputs move from the engine's inbox to `upstream`, so that they stay in order.
@@ -47,9 +50,11 @@ pub(crate) struct Follower {
     pub(super) promoting: tokio::sync::Mutex<()>,
     /// The incarnation that this replica follows, or None once that incarnation has handed over.
     pub(super) incarnation: watch::Sender<Option<u64>>,
-    /// Held while another replica's announcement of its promotion is handled. The same announcement can arrive from several processes at once.
+    /// Held while another replica's announcement of its promotion is handled. The same announcement can
+    /// arrive from several processes at once.
     pub(super) announcements: tokio::sync::Mutex<()>,
-    /// When this process last recorded that another replica has announced its promotion, or None if that record has been deleted since. The lock is held while the record on disk changes.
+    /// When this process last recorded that another replica has announced its promotion, or None if that
+    /// record has been deleted since. The lock is held while the record on disk changes.
     announcement_recorded_at: Mutex<Option<Duration>>,
     /// The quota that applies after a promotion.
     pub(super) quota: apply::Quota,
@@ -100,7 +105,8 @@ impl Follower {
         }
     }
 
-    /// Waits until the current incarnation has handed over. This replica then gets no more entries of that incarnation.
+    /// Waits until the current incarnation has handed over. This replica then gets no more entries of that
+    /// incarnation.
     pub(super) async fn handover(&self) {
         let mut changes = self.incarnation.subscribe();
         let present = *changes.borrow();
@@ -115,7 +121,8 @@ impl Follower {
         Ok(member.config().dir().update(|state| state.peers.competing_replica = Some(rival.clone()))?)
     }
 
-    /// Deletes the record of another replica's promotion if it is older than `at`, when this replica was last current. The cluster was still running after that promotion, so the promotion has only created a copy.
+    /// Deletes the record of another replica's promotion if it is older than `at`, when this replica was last
+    /// current. The cluster was still running after that promotion, so the promotion has only created a copy.
     fn forget_announcement_before(&self, member: &Member, at: Duration) {
         let mut recorded_at = self.announcement_recorded_at.lock();
         // If the update fails, the record stays, and a promotion needs `--force` until a later call succeeds.
@@ -126,7 +133,8 @@ impl Follower {
         }
     }
 
-    /// Drains the engine's inbox, which a member would pass to Raft. Reads and proposals are forwarded to the source.
+    /// Drains the engine's inbox, which a member would pass to Raft. Reads and proposals are forwarded to the
+    /// source.
     pub(crate) fn take_inputs(&self, member: &Member) {
         let Some(this) = member.this().as_ref().map(Arc::downgrade) else { return };
         let _moving = self.moving.lock();
@@ -186,7 +194,8 @@ impl Follower {
         (response.ttls.len() == ids.len()).then(|| response.ttls.into_iter().map(Renewed::from_ttl).collect())
     }
 
-    /// Requests the remaining time of a lease from the source. Returns `Ok(None)` if the request should be retried.
+    /// Requests the remaining time of a lease from the source. Returns `Ok(None)` if the request should be
+    /// retried.
     pub(crate) async fn time_to_live(
         &self,
         member: &Member,
@@ -201,7 +210,8 @@ pub(super) fn of(member: &Member) -> &Follower {
     member.replication.follower.as_ref().expect("only a replica follows a source")
 }
 
-/// Runs the thread of a replica until it is stopped. `entries` are those in the WAL that the store has not applied.
+/// Runs the thread of a replica until it is stopped. `entries` are those in the WAL that the store has not
+/// applied.
 ///
 /// # Errors
 /// The replica's data are damaged.
@@ -214,7 +224,8 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     let follow = async {
         engine::commit(member, entries);
         member.drive();
-        // The WAL is applied before clients are served, so that they never read an older state than before the restart.
+        // The WAL is applied before clients are served, so that they never read an older state than before
+        // the restart.
         member.replication.feed.wait_for(upstream.position().index).await;
         member.phases.checked.set();
         replica::run(member, upstream).await;
@@ -236,7 +247,8 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
     ended
 }
 
-/// Periodically saves what the replica needs after a restart: the URLs that it has learned, and the time at which it was current. Returns only if the data are damaged, with a description of the damage.
+/// Periodically saves what the replica needs after a restart: the URLs that it has learned, and the time at
+/// which it was current. Returns only if the data are damaged, with a description of the damage.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
     let mut saved = None;
     let mut learned = upstream.learned();
@@ -264,7 +276,8 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
     }
 }
 
-/// Whether the time `at` must be saved now, in place of the saved time `saved`, which is then updated. A current replica saves rarely, and one that has just lost its source saves at once.
+/// Whether the time `at` must be saved now, in place of the saved time `saved`, which is then updated. A
+/// current replica saves rarely, and one that has just lost its source saves at once.
 fn is_save_due(saved: &mut Option<Duration>, at: Duration, is_current: bool) -> bool {
     let is_recent = is_current && saved.is_some_and(|saved| at < saved + SAVE_INTERVAL);
     !is_recent && saved.replace(at) != Some(at)
@@ -300,13 +313,15 @@ impl ReplicaHost for Member {
     async fn succeed(&self, succession: Succession) -> Result<(), Error> {
         let follower = of(self);
         let disk = |error: io::Error| Error::Disk(error.to_string());
-        // This replica may have missed the handover. Signaling it now cancels a promotion of this replica, which releases the lock below.
+        // This replica may have missed the handover. Signaling it now cancels a promotion of this replica,
+        // which releases the lock below.
         follower.incarnation.send_replace(None);
         let _promoting = follower.promoting.lock().await;
         if self.replication.restart.is_set() {
             return std::future::pending().await;
         }
-        // The store changes before the WAL does. After a crash between the two, the next start replaces the WAL.
+        // The store changes before the WAL does. After a crash between the two, the next start replaces the
+        // WAL.
         flush(self).await.map_err(disk)?;
         change_record(self, |record| record.stage = Stage::Fetched).await.map_err(disk)?;
         let snapshot = Snapshot { meta: succession.meta(), data: apply::to_json(&succession)[..].into() };

@@ -1,6 +1,8 @@
 //! Compares the data of a replica with the cluster's.
 //!
-//! The source of a replica may itself be damaged, so the reference is the hash on which a majority of the voters agrees. A member caches the last such hash, and each replica hashes its own store at that revision. So any number of replicas costs the members little.
+//! The source of a replica may itself be damaged, so the reference is the hash on which a majority of the
+//! voters agrees. A member caches the last such hash, and each replica hashes its own store at that revision.
+//! So any number of replicas costs the members little.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,8 @@ use crate::member::Member;
 
 /// The interval of a replica's checks without `--corrupt-check-time`.
 const INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The pause before a request is repeated to a process that is behind or busy. `ATTEMPTS` limits the requests to a member.
+/// The pause before a request is repeated to a process that is behind or busy. `ATTEMPTS` limits the requests
+/// to a member.
 const PAUSE: Duration = Duration::from_millis(200);
 const ATTEMPTS: usize = 5;
 /// A check without a result is repeated after this time, plus ten times its duration.
@@ -51,12 +54,15 @@ impl ClusterHash {
     }
 }
 
-/// The revision at which to request a hash. If `revision` is the compacted revision, this is 0, which means the current one: at the compacted revision itself, only processes that have run the compaction return the hash from before it.
+/// The revision at which to request a hash. If `revision` is the compacted revision, this is 0, which means
+/// the current one: at the compacted revision itself, only processes that have run the compaction return the
+/// hash from before it.
 fn revision_to_request(revision: i64, compact_revision: i64) -> i64 {
     if revision == compact_revision { 0 } else { revision }
 }
 
-/// The hash on which a majority of the voters agrees, at most `age` old. The computation continues if the future is dropped.
+/// The hash on which a majority of the voters agrees, at most `age` old. The computation continues if the
+/// future is dropped.
 pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, Refusal> {
     let since = member.now().saturating_sub(age);
     let member = member.this().ok_or_else(|| unavailable("is stopping"))?;
@@ -163,7 +169,8 @@ async fn hash_of(
     None
 }
 
-/// The hash that a majority of the voters has returned. An unambiguous hash is preferred to an ambiguous one that agrees with it.
+/// The hash that a majority of the voters has returned. An unambiguous hash is preferred to an ambiguous one
+/// that agrees with it.
 fn majority(hashes: &[HashKv], voters: usize) -> Option<HashKv> {
     let has_majority =
         |hash: &&HashKv| 2 * hashes.iter().filter(|other| other.confirms(hash)).count() > voters;

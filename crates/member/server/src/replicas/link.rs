@@ -18,7 +18,8 @@ pub(super) const CONTENT_TYPE: &str = "application/octet-stream";
 /// The header with the sender's ID, which a member logs when it refuses a request.
 const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 
-/// How often a request is repeated on another connection, if a load balancer has routed it to a different source than the one it is meant for.
+/// How often a request is repeated on another connection, if a load balancer has routed it to a different
+/// source than the one it is meant for.
 const REDIALS: usize = 32;
 
 const NO_FEED: &str = "cannot be a source: it runs etcd, or the URL is not a peer URL";
@@ -50,7 +51,8 @@ fn explain(error: &io::Error) -> String {
     text
 }
 
-/// Whether one side of a TLS handshake has rejected the other's certificate. The HTTP client keeps only the text of such an error.
+/// Whether one side of a TLS handshake has rejected the other's certificate. The HTTP client keeps only the
+/// text of such an error.
 fn is_certificate_error(error: &str) -> bool {
     let alert = error.split_once("received fatal alert: ").map_or("", |(_, alert)| alert);
     alert.contains("Certificate")
@@ -93,7 +95,8 @@ impl Link for PeerClient<'_> {
                 let text = format!("{NO_CREDENTIALS} that each side trusts ({})", explain(&error));
                 return Err(Error::Refused(Refusal::new(Reason::Incompatible, text)));
             }
-            // The source has not proved that it knows the cluster secret. Its response to an unsigned request shows why.
+            // The source has not proved that it knows the cluster secret. Its response to an unsigned request
+            // shows why.
             Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let unsigned = controllers::Transport::send(
                     self,
@@ -112,7 +115,8 @@ impl Link for PeerClient<'_> {
                     .and_then(incompatibility)
                     .unwrap_or_else(|| Error::Failed(explain(&error))));
             }
-            // An error with a specific kind comes from connecting. Errors of an open connection have the kind `Other`.
+            // An error with a specific kind comes from connecting. Errors of an open connection have the kind
+            // `Other`.
             Err(ClientError::Io(error)) if error.kind() != io::ErrorKind::Other => {
                 return Err(Error::Unreachable(explain(&error)));
             }

@@ -1,6 +1,9 @@
-//! Runs `cairn replica promote` on a replica: the checks (`checks.rs`), the fence of a planned promotion ([`replica::fence`]), and a record of the decision on disk. The process then restarts, and that start converts the data directory (`directory.rs`), because Raft cannot be added to a running pipeline.
+//! Runs `cairn replica promote` on a replica: the checks (`checks.rs`), the fence of a planned promotion
+//! ([`replica::fence`]), and a record of the decision on disk. The process then restarts, and that start
+//! converts the data directory (`directory.rs`), because Raft cannot be added to a running pipeline.
 //!
-//! A replica's *claim* is the incarnation that it has proposed in a handover. It is stored first, so that a restarted replica can recognize that the cluster has handed over to it.
+//! A replica's *claim* is the incarnation that it has proposed in a handover. It is stored first, so that a
+//! restarted replica can recognize that the cluster has handed over to it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -65,7 +68,8 @@ pub struct PromotionChoices {
     pub intent: Intent,
 }
 
-/// Runs a step of a promotion, to its end even if the caller disconnects. [`Action::Get`] changes nothing, and runs the checks of the step `dry_run`.
+/// Runs a step of a promotion, to its end even if the caller disconnects. [`Action::Get`] changes nothing,
+/// and runs the checks of the step `dry_run`.
 ///
 /// # Errors
 /// The message names the state that the cluster is in.
@@ -83,7 +87,8 @@ pub async fn promote(
     Ok(PromoteReplicaResponse { header, name, promotion, has_changed, checks })
 }
 
-/// This function is not `async`, so that the steps are compiled only here, and not again in the crate that awaits them.
+/// This function is not `async`, so that the steps are compiled only here, and not again in the crate that
+/// awaits them.
 fn spawn_step(
     member: Arc<Member>,
     action: Action,
@@ -106,7 +111,8 @@ async fn report(
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
     };
-    // A promotion usually follows this request. The read round applies any revert that has already finished, which would otherwise void that promotion.
+    // A promotion usually follows this request. The read round applies any revert that has already finished,
+    // which would otherwise void that promotion.
     if follower.upstream.is_current(member.now()) {
         let _ = timeout(member.config().duties.peer_timeout(), member.linearize()).await;
     }
@@ -209,7 +215,8 @@ async fn take_step(
     fence::own_fence(member, claim)?;
     let overtaken = async {
         follower.handover().await;
-        // A hash check has found different data, and is restarting this replica. This step must not finish first.
+        // A hash check has found different data, and is restarting this replica. This step must not finish
+        // first.
         if member.replication.closing.is_set() {
             std::future::pending::<()>().await;
         }
@@ -227,7 +234,9 @@ async fn take_step(
     Ok((!was_fenced || action == Action::Planned, checks))
 }
 
-/// Runs the checks and fences the cluster. Returns whether the fence was raised already, and the checks that have run. `lineage` must have been read before any wait, so that every revert since then voids this promotion.
+/// Runs the checks and fences the cluster. Returns whether the fence was raised already, and the checks that
+/// have run. `lineage` must have been read before any wait, so that every revert since then voids this
+/// promotion.
 async fn raise_fence(
     member: &Member,
     follower: &Follower,
@@ -265,7 +274,8 @@ fn claim(member: &Member) -> io::Result<Option<Claim>> {
     })
 }
 
-/// Records on disk that this replica is being promoted, and requests the restart that converts it. This is the point of no return.
+/// Records on disk that this replica is being promoted, and requests the restart that converts it. This is
+/// the point of no return.
 async fn commit_promotion(
     member: &Member,
     incarnation: u64,
@@ -287,7 +297,8 @@ async fn finish(member: &Member, claim: Claim) -> io::Result<bool> {
     commit_promotion(member, incarnation, 0, None, None).await.map(|()| true)
 }
 
-/// Finishes a promotion that was interrupted after the handover, because neither the old nor the new cluster serves until then.
+/// Finishes a promotion that was interrupted after the handover, because neither the old nor the new cluster
+/// serves until then.
 pub(super) async fn resume(member: &Member, follower: &Follower) -> io::Result<()> {
     if member.cluster().lineage.successor().is_some()
         && let Ok(_promoting) = follower.promoting.try_lock()
@@ -340,7 +351,8 @@ impl FenceHost for Member {
 
     async fn change_fence(&self, change: ChangeFence) -> Result<(), FenceError> {
         let hands_over = change.action == i32::from(FenceAction::HandOver);
-        // Any handover completes the wait: only the first one counts, and the entry of a later one may never reach this replica.
+        // Any handover completes the wait: only the first one counts, and the entry of a later one may never
+        // reach this replica.
         let decided = async {
             match &self.replication.follower {
                 Some(follower) if hands_over => follower.handover().await,
@@ -364,7 +376,8 @@ impl FenceHost for Member {
     }
 }
 
-/// Announces an unplanned promotion to the sources and to the other replicas, which may not know this replica. Returns the first objection, if there is one.
+/// Announces an unplanned promotion to the sources and to the other replicas, which may not know this
+/// replica. Returns the first objection, if there is one.
 async fn announce(member: &Member, follower: &Follower, announcement: &Request) -> Option<String> {
     let sources = &member.config().replica_of;
     let other_replicas = follower.upstream.other_replicas();
@@ -381,7 +394,8 @@ async fn announce(member: &Member, follower: &Follower, announcement: &Request) 
     refusals.find_map(|(url, response)| Some(format!("{url} {}", response.ok()?.refusal?.text)))
 }
 
-/// If `request` announces another replica's promotion, records it and passes it on. A replica agrees to only one promotion in each incarnation.
+/// If `request` announces another replica's promotion, records it and passes it on. A replica agrees to only
+/// one promotion in each incarnation.
 pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request) -> Result<(), Refusal> {
     let (Some(name), Some(follower)) = (&request.promoted, &member.replication.follower) else {
         return Ok(());
@@ -419,7 +433,8 @@ pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request)
              two clusters would accept writes"
         );
     }
-    // `hops` is 0 if the sender has addressed this replica as its source. Only then is the announcement passed on, or it could circle forever.
+    // `hops` is 0 if the sender has addressed this replica as its source. Only then is the announcement
+    // passed on, or it could circle forever.
     if request.hops == 0 {
         let shared = Arc::clone(member);
         let announcement = request.clone();
@@ -428,7 +443,8 @@ pub(super) async fn record_announcement(member: &Arc<Member>, request: &Request)
     Ok(())
 }
 
-/// Whether all members have confirmed that they understand fences. Otherwise no promotion can have raised one, and an entry that changes the fence would stop those members.
+/// Whether all members have confirmed that they understand fences. Otherwise no promotion can have raised
+/// one, and an entry that changes the fence would stop those members.
 async fn can_be_fenced(member: &Member) -> Result<bool, FenceError> {
     if member.cluster().lineage.incarnation == 0 {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! Turns a replica into a member, once the cluster has moved to the machines that the replica's `--join` lists.
+//! Turns a replica into a member, once the cluster has moved to the machines that the replica's `--join`
+//! lists.
 //!
 //! The check uses *greetings*: empty requests, to which a member or replica responds with its identity.
 
@@ -14,11 +15,13 @@ use super::{change_record, directory};
 use crate::member::Member;
 use crate::spawn;
 
-/// The timeout of a greeting to the machines of `--join`. `GREETING_INTERVAL` is the time between greetings while the member list stays the same.
+/// The timeout of a greeting to the machines of `--join`. `GREETING_INTERVAL` is the time between greetings
+/// while the member list stays the same.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Restarts the replica so that it joins the cluster, once the addresses of `--join` lead both to this process and to a member. Never returns.
+/// Restarts the replica so that it joins the cluster, once the addresses of `--join` lead both to this
+/// process and to a member. Never returns.
 pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
     let is_unknown = super::read_record(member).is_ok_and(|record| record.first_incarnation.is_none());
@@ -53,7 +56,9 @@ pub(super) async fn monitor(member: &Member) {
     std::future::pending().await
 }
 
-/// Whether the operator has deliberately started this process with `--replica-of`, beside the current members. Otherwise that flag is left over from before the cluster moved, or from before this machine was a member and lost its disk.
+/// Whether the operator has deliberately started this process with `--replica-of`, beside the current
+/// members. Otherwise that flag is left over from before the cluster moved, or from before this machine was a
+/// member and lost its disk.
 fn is_meant_as_replica(member: &Member) -> bool {
     let config = member.config();
     let Ok(record) = super::read_record(member) else { return true };
@@ -63,7 +68,9 @@ fn is_meant_as_replica(member: &Member) -> bool {
     !(config.replica_of.is_empty() || record.was_member || has_moved || has_place)
 }
 
-/// Whether both this process and a member respond at the addresses of `--join`. They are greeted, because these addresses may be spelled differently from the peer URLs. A standby that shares the members' settings lists only the members, and so does not join.
+/// Whether both this process and a member respond at the addresses of `--join`. They are greeted, because
+/// these addresses may be spelled differently from the peer URLs. A standby that shares the members' settings
+/// lists only the members, and so does not join.
 async fn is_among_its_machines(member: &Member) -> bool {
     let greet = |url| member.send(url, Request::default(), GREETING_TIMEOUT);
     let responses = join_all(member.config().duties.join.iter().map(String::as_str).map(greet)).await;
@@ -74,7 +81,8 @@ async fn is_among_its_machines(member: &Member) -> bool {
         && ours.any(|source| cluster.members.contains_key(&source.id))
 }
 
-/// Clears the two reasons for which the next start would run as a replica: `--replica-of`, and the record of a former member.
+/// Clears the two reasons for which the next start would run as a replica: `--replica-of`, and the record of
+/// a former member.
 async fn record_join(member: &Member) -> io::Result<()> {
     let this = member.this().ok_or(io::ErrorKind::Interrupted)?;
     spawn::blocking(move || directory::keep_former_sources(this.config())).await??;

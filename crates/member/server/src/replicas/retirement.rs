@@ -1,8 +1,9 @@
-//! After a handover, turns a member of the old cluster into a replica of the *successor*, which is the promoted replica. The member keeps its data.
+//! After a handover, turns a member of the old cluster into a replica of the *successor*, which is the
+//! promoted replica. The member keeps its data.
 //!
-//! Until the successor serves, the member stays in its fenced cluster with its client ports closed. So the promoted replica can
-//! always learn of the handover, also after a crash. A member that has missed the handover finds no leader any more, and learns
-//! of it from its former peers.
+//! Until the successor serves, the member stays in its fenced cluster with its client ports closed. So the
+//! promoted replica can always learn of the handover, also after a crash. A member that has missed the
+//! handover finds no leader any more, and learns of it from its former peers.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::spawn;
 /// The interval at which a member checks whether it has a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Searches for a successor while the cluster has handed over or has no leader. Once a successor serves, requests a restart as its replica. Never returns.
+/// Searches for a successor while the cluster has handed over or has no leader. Once a successor serves,
+/// requests a restart as its replica. Never returns.
 pub(crate) async fn follow_successor(member: &Member) {
     let source = loop {
         let lineage = member.cluster().lineage.clone();

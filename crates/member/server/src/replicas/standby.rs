@@ -1,6 +1,8 @@
-//! The problems that a replica reports to its source. They are sent together with its lag, so `cairn status` gets them from any member, without a connection to the replica.
+//! The problems that a replica reports to its source. They are sent together with its lag, so `cairn status`
+//! gets them from any member, without a connection to the replica.
 //!
-//! A replica counts as a *standby* if other machines can use its peer URL, since it could then be promoted. Any other replica is a *read replica*.
+//! A replica counts as a *standby* if other machines can use its peer URL, since it could then be promoted.
+//! Any other replica is a *read replica*.
 
 use api::cairnpb::{Problem, Replica};
 use api::problems::{Kind, Severity};
@@ -15,7 +17,8 @@ pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>)
     let Some(follower) = &member.replication.follower else { return };
     let is_standby = is_standby(&member.config().duties, &member.cluster());
     for problem in &mut problems {
-        // These problems are only warnings: the cluster's safety does not depend on a read replica, and any replica may have a cheap or temporary disk.
+        // These problems are only warnings: the cluster's safety does not depend on a read replica, and any
+        // replica may have a cheap or temporary disk.
         if !is_standby || problem.is(Kind::DiskSlow) || problem.is(Kind::NoVolume) {
             Severity::Warning.name().clone_into(&mut problem.severity);
         }
@@ -27,7 +30,8 @@ pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>)
 pub fn mistakes(member: &Member) -> Vec<String> {
     let cluster = member.cluster();
     let is_current = member.replication.upstream().is_some_and(|upstream| upstream.is_current(member.now()));
-    // The settings are compared only on a current replica, because a former member finds itself in its member list until it has caught up with the handover.
+    // The settings are compared only on a current replica, because a former member finds itself in its member
+    // list until it has caught up with the handover.
     match is_current && cluster.lineage.fence.is_none() {
         true => compare(&member.config().duties, &cluster),
         false => Vec::new(),
@@ -48,12 +52,14 @@ fn compare(own: &ControllerSettings, cluster: &Cluster) -> Vec<String> {
     if !is_standby(own, cluster) {
         return Vec::new();
     }
-    // URLs with `localhost`, such as the defaults, do not clash: they lead to a different process on each machine.
+    // URLs with `localhost`, such as the defaults, do not clash: they lead to a different process on each
+    // machine.
     let overlap = |some: &[String], others: &[String]| {
         some.iter().any(|url| others.contains(url) && !url.contains("//localhost:"))
     };
     let members = || cluster.members.values();
-    // A client URL clashes only if exactly one of several members has it. A shared URL may be that of a load balancer.
+    // A client URL clashes only if exactly one of several members has it. A shared URL may be that of a load
+    // balancer.
     let owners = Vec::from_iter(members().filter(|one| overlap(&one.client_urls, &own.client_urls)));
     let taken = [
         ("name", members().find(|one| one.name == own.name)),

@@ -1,4 +1,5 @@
-//! The snapshots that replicas are fetching from this process. Each is streamed like that of `snapshot save`, one piece per request, at the pace of its replica.
+//! The snapshots that replicas are fetching from this process. Each is streamed like that of `snapshot save`,
+//! one piece per request, at the pace of its replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use super::source::unavailable;
 use crate::member::Member;
 use crate::snapshots::save::{Begun, SaveError, SavedPieces, begin_save};
 
-/// The most transfers at a time. Each has a thread, and its view of the database keeps disk space from being reused.
+/// The most transfers at a time. Each has a thread, and its view of the database keeps disk space from being
+/// reused.
 const MAX_TRANSFERS: usize = 2;
 /// The time without requests after which a transfer is dropped in favor of a new one.
 const IDLE: Duration = Duration::from_secs(35);
@@ -23,14 +25,16 @@ const IDLE: Duration = Duration::from_secs(35);
 const PIECE_BYTES: usize = 2 << 20;
 const PIECE_TIME: Duration = Duration::from_secs(1);
 
-/// The open transfers, each with the time of its last request. They are keyed by transfer ID, because cloned replicas share a replica ID.
+/// The open transfers, each with the time of its last request. They are keyed by transfer ID, because cloned
+/// replicas share a replica ID.
 #[derive(Default)]
 pub(super) struct Transfers(Mutex<BTreeMap<u64, (Instant, SharedTransfer)>>);
 
 type SharedTransfer = Arc<tokio::sync::Mutex<Transfer>>;
 
 struct Transfer {
-    /// The fields that all pieces have in common. The snapshot's metadata are missing until `begun` has delivered them.
+    /// The fields that all pieces have in common. The snapshot's metadata are missing until `begun` has
+    /// delivered them.
     template: Piece,
     begun: oneshot::Receiver<Begun>,
     backup: SavedPieces,
@@ -42,7 +46,8 @@ impl Transfers {
         self.0.lock().clear();
     }
 
-    /// Returns the next piece of a transfer, or starts a transfer. The piece is empty if the snapshot is not ready yet.
+    /// Returns the next piece of a transfer, or starts a transfer. The piece is empty if the snapshot is not
+    /// ready yet.
     pub(super) async fn read(&self, member: &Member, next: NextPiece) -> Result<Piece, Refusal> {
         let transfer = self.find(member, next)?;
         let mut transfer = transfer.lock().await;

@@ -1,4 +1,5 @@
-//! A writer that cuts a snapshot into pieces while it is produced, and sends them to a receiver that may be slow.
+//! A writer that cuts a snapshot into pieces while it is produced, and sends them to a receiver that may be
+//! slow.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -7,10 +8,12 @@ use bytes::{Bytes, BytesMut};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-/// The longest time that a receiver may need for one piece. There is a limit because the open view of the database keeps disk space from being reused.
+/// The longest time that a receiver may need for one piece. There is a limit because the open view of the
+/// database keeps disk space from being reused.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Pieces are sent in batches of about this many bytes, because waking another thread costs more than copying a short piece.
+/// Pieces are sent in batches of about this many bytes, because waking another thread costs more than copying
+/// a short piece.
 pub(super) const BATCH: usize = 256 << 10;
 
 /// A channel to a receiver that may have stopped reading.

@@ -1,6 +1,11 @@
-//! Streams a snapshot of the database, as `etcdctl snapshot save` stores it. Full backups and replicas use the same stream.
+//! Streams a snapshot of the database, as `etcdctl snapshot save` stores it. Full backups and replicas use
+//! the same stream.
 //!
-//! The snapshot goes from the store to the client without a temporary file, which would be as large as the data and compete with the WAL for the disk. The first pages of a bbolt file state its size, so the lengths of all rows are read first. The open view of the database keeps freed disk space from being reused, so a client that has stopped reading is disconnected. One thread does all of this, and a second one computes the SHA-256, which is the slowest part.
+//! The snapshot goes from the store to the client without a temporary file, which would be as large as the
+//! data and compete with the WAL for the disk. The first pages of a bbolt file state its size, so the lengths
+//! of all rows are read first. The open view of the database keeps freed disk space from being reused, so a
+//! client that has stopped reading is disconnected. One thread does all of this, and a second one computes
+//! the SHA-256, which is the slowest part.
 
 use std::io;
 use std::sync::Arc;
@@ -68,7 +73,8 @@ pub fn start_save(member: &Arc<Member>) -> Result<SavedPieces, SaveError> {
     start_save_in_turn(member, Permit::default())
 }
 
-/// Like [`start_save`], for a client that has waited for the admission permit `turn`. The permit is held until the thread exits.
+/// Like [`start_save`], for a client that has waited for the admission permit `turn`. The permit is held
+/// until the thread exits.
 ///
 /// # Errors
 /// The thread cannot be started.
@@ -76,7 +82,8 @@ pub fn start_save_in_turn(member: &Arc<Member>, turn: Permit) -> Result<SavedPie
     begin_save(member, turn, Format::Bolt, drop)
 }
 
-/// Like [`start_save_in_turn`], in any format. `begun` is called before the first piece. Only the bbolt format ends with a digest.
+/// Like [`start_save_in_turn`], in any format. `begun` is called before the first piece. Only the bbolt
+/// format ends with a digest.
 pub(crate) fn begin_save(
     member: &Arc<Member>,
     turn: Permit,

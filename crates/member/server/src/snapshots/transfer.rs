@@ -1,6 +1,7 @@
 //! The threads and files with which [`controllers::snapshots`] sends and receives Raft's snapshots.
 //!
-//! A snapshot has one of two formats. *Bolt* is etcd's database file. *Pairs* is Cairn's stream of keys and values, which the receiver converts while it arrives.
+//! A snapshot has one of two formats. *Bolt* is etcd's database file. *Pairs* is Cairn's stream of keys and
+//! values, which the receiver converts while it arrives.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -27,7 +28,8 @@ use crate::spawn;
 /// The interval at which to check the applied index that Raft knows.
 const APPLIED_POLL: Duration = Duration::from_millis(1);
 
-/// The size of a piece of a snapshot. `READ_AHEAD` is the number of pieces that are read ahead of the receiver.
+/// The size of a piece of a snapshot. `READ_AHEAD` is the number of pieces that are read ahead of the
+/// receiver.
 const PIECE: usize = 128 << 10;
 const READ_AHEAD: usize = 4;
 
@@ -116,7 +118,8 @@ pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arr
     spawn("snapshot", move || {
         let Body::Snapshot(snapshot) = &message.body else { return };
         let index = snapshot.meta.index;
-        // The whole body is read even if the state is not needed, because only its end authenticates the sender.
+        // The whole body is read even if the state is not needed, because only its end authenticates the
+        // sender.
         let prepared = convert(&member, &mut body, snapshot).inspect_err(|error| {
             tracing::error!(
                 "snapshot-index" = index.0,

@@ -1,4 +1,5 @@
-//! Reads the backups for a forced start or a promotion. Unreadable backups must not be treated as absent, because they may have newer writes.
+//! Reads the backups for a forced start or a promotion. Unreadable backups must not be treated as absent,
+//! because they may have newer writes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,10 +11,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Backups;
 
-/// How long a recovery that does not need the backups waits for their first response. In that case the backups only help to choose the new revision.
+/// How long a recovery that does not need the backups waits for their first response. In that case the
+/// backups only help to choose the new revision.
 const OPTIONAL_RESPONSE: Duration = Duration::from_secs(5);
 
-/// The timeout of one attempt, for a caller that a client waits for. It is below the timeout of `cairn replica promote`.
+/// The timeout of one attempt, for a caller that a client waits for. It is below the timeout of
+/// `cairn replica promote`.
 const ATTEMPT: Duration = Duration::from_secs(45);
 
 /// The pause between two attempts, and between two log lines about an attempt that is still running.
@@ -40,7 +43,8 @@ impl Reader {
         SavedLog::all(archive, &self.record).await.map_err(|error| error.to_string())
     }
 
-    /// Tries once to read the timelines. Unless the backups are needed, it soon gives up on a location that does not respond.
+    /// Tries once to read the timelines. Unless the backups are needed, it soon gives up on a location that
+    /// does not respond.
     pub(crate) async fn attempt(&self, is_needed: bool) -> Result<Vec<SavedLog>, String> {
         if let Some(archive) = self.archive.as_ref().filter(|_| !is_needed) {
             timeout(OPTIONAL_RESPONSE, SavedLog::await_response(archive))

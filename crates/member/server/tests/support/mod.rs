@@ -1,7 +1,8 @@
 //! Whole members in one process, connected over the loopback interface.
 //!
-//! The election timeout is longer than a stall of a busy machine, so the leader changes only when a test asks for it
-//! ([`elect`]) or stops it. Tests of elections use [`start_cluster_with_elections`], and tolerate further ones.
+//! The election timeout is longer than a stall of a busy machine, so the leader changes only when a test asks
+//! for it ([`elect`]) or stops it. Tests of elections use [`start_cluster_with_elections`], and tolerate
+//! further ones.
 #![allow(clippy::unwrap_used, dead_code, unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -210,7 +211,8 @@ impl RunningMember {
         failure.unwrap().to_string()
     }
 
-    /// Lets the member notice without an election timeout that it has no quorum, and waits until it has no leader.
+    /// Lets the member notice without an election timeout that it has no quorum, and waits until it has no
+    /// leader.
     pub fn lose_leader(&self) {
         wait_until("it has no leader", || {
             Controls(Arc::clone(self.member())).suspect_leader();
@@ -287,8 +289,8 @@ pub async fn wait_for<T, F: Future<Output = Option<T>>>(what: &str, ask: impl Fn
     wait_for_within(TIMEOUT, what, ask).await
 }
 
-/// As [`wait_for`], with this timeout. Background work gets only a tenth of a busy core and pauses between its steps,
-/// so it may take minutes.
+/// As [`wait_for`], with this timeout. Background work gets only a tenth of a busy core and pauses between
+/// its steps, so it may take minutes.
 pub async fn wait_for_within<T, F: Future<Output = Option<T>>>(
     limit: Duration,
     what: &str,
@@ -318,8 +320,8 @@ pub fn start_cluster_with(
     found_cluster(directory, names, false, settings)
 }
 
-/// Starts a new cluster with a short election timeout, which its members keep when they are restarted. Any member may
-/// lead, and the leader may change at any time.
+/// Starts a new cluster with a short election timeout, which its members keep when they are restarted. Any
+/// member may lead, and the leader may change at any time.
 pub fn start_cluster_with_elections(
     directory: &Path,
     names: &[&str],
@@ -382,7 +384,8 @@ pub fn elect(members: &[RunningMember], at: usize) {
         };
         wait_until("the members are connected", || members.iter().all(is_connected));
     }
-    // A member refuses its vote until it has checked the candidate's directory, so campaigns are retried with backoff.
+    // A member refuses its vote until it has checked the candidate's directory, so campaigns are retried with
+    // backoff.
     let mut next = Instant::now();
     let mut backoff = Duration::from_millis(20);
     wait_until("one of them leads", || {

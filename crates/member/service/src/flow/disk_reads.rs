@@ -1,7 +1,8 @@
-//! Keeps reads from the disk off the shards, so that one client's cache miss does not block the other clients of its thread.
+//! Keeps reads from the disk off the shards, so that one client's cache miss does not block the other clients
+//! of its thread.
 //!
-//! A thread that serves many clients reads only from caches. After a miss, the read is repeated on one of the threads for
-//! [`Resource::DiskReads`], in its client's turn. [`Reads::choose`] decides between the two.
+//! A thread that serves many clients reads only from caches. After a miss, the read is repeated on one of the
+//! threads for [`Resource::DiskReads`], in its client's turn. [`Reads::choose`] decides between the two.
 
 use std::pin::Pin;
 
@@ -12,13 +13,15 @@ use mvcc::{Caches, Miss};
 use super::Flow;
 use crate::{Error, ServiceHost, TimedWait};
 
-/// The fixed cost of a read from the disk, in bytes: seeking a row takes about as long as transferring this many.
+/// The fixed cost of a read from the disk, in bytes: seeking a row takes about as long as transferring this
+/// many.
 const SEEK_BYTES: usize = 64 << 10;
 
 /// The result of a read, and the state that it was given.
 type Read<T, S> = Result<(T, S), Error>;
 
-/// Runs reads on a shard, restricted to the caches that are currently safe to use. While the disk is busy, these are only the backend's own caches, and otherwise also the kernel's page cache.
+/// Runs reads on a shard, restricted to the caches that are currently safe to use. While the disk is busy,
+/// these are only the backend's own caches, and otherwise also the kernel's page cache.
 #[derive(Clone, Copy)]
 pub struct Reads(Caches);
 
@@ -32,7 +35,9 @@ impl Reads {
         Reads(if budget.is_disk_busy() { Caches::Own } else { Caches::All })
     }
 
-    /// Runs `read` at once on this thread, from the caches. On a miss, discards the result and calls `repeat`, which must repeat the read through [`Flow::read_disk`]. So only a miss pays for the copies that another thread needs. A `read` that misses must leave `state` usable for the repetition.
+    /// Runs `read` at once on this thread, from the caches. On a miss, discards the result and calls
+    /// `repeat`, which must repeat the read through [`Flow::read_disk`]. So only a miss pays for the copies
+    /// that another thread needs. A `read` that misses must leave `state` usable for the repetition.
     pub fn choose<S, T, W: Future<Output = Read<T, S>>>(
         self,
         mut state: S,
@@ -45,7 +50,8 @@ impl Reads {
         }
     }
 
-    /// Runs work that cannot be repeated, without waiting for the disk. The work must itself postpone the rows that are not cached, by returning a long response or a deferred step of a watch.
+    /// Runs work that cannot be repeated, without waiting for the disk. The work must itself postpone the
+    /// rows that are not cached, by returning a long response or a deferred step of a watch.
     pub fn without_waiting<T>(self, work: impl FnOnce() -> T) -> T {
         mvcc::without_waiting(self.0, work)
     }
@@ -74,7 +80,8 @@ impl Flow {
         mut state: S,
         read: impl FnOnce(&mut S) -> T + Send + 'static,
     ) -> Read<T, S> {
-        // A call that cannot be refused is counted here. A refusable call is charged when it queues for its turn, and is refused if the queue is full.
+        // A call that cannot be refused is counted here. A refusable call is charged when it queues for its
+        // turn, and is refused if the queue is full.
         let _waiting = (!self.may_be_refused).then(|| self.budget.count_call(&self.client, CALL_BYTES));
         let counted = self.budget.count_disk_read();
         let _wait = TimedWait::begin(self.observer.as_ref(), |times| &mut times.disk);

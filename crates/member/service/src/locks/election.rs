@@ -1,4 +1,5 @@
-//! The Election service: the oldest key below a name belongs to the leader, and its value is what the leader proclaims.
+//! The Election service: the oldest key below a name belongs to the leader, and its value is what the leader
+//! proclaims.
 
 use std::sync::Arc;
 
@@ -68,7 +69,8 @@ pub async fn leader(
     if leader.kv.is_some() { Ok((leader, permit)) } else { Err(Error::NoElectedLeader) }
 }
 
-/// `Election/Observe`. Each item of the stream has at least one response. The next item is read only when the client is ready for it.
+/// `Election/Observe`. Each item of the stream has at least one response. The next item is read only when the
+/// client is ready for it.
 pub fn observe<H: LockHost>(
     host: &Arc<H>,
     call: &Call,
@@ -111,7 +113,8 @@ async fn current_leader(
     name: &Bytes,
 ) -> Result<Reserved<LeaderResponse>, Error> {
     let mut selection = session.range(txn::oldest(name)).await?;
-    // The selection's reservation is released first. Calls that wait for memory while they hold some could deadlock.
+    // The selection's reservation is released first. Calls that wait for memory while they hold some could
+    // deadlock.
     selection.permit = None;
     let permit = reserve(flow, selection.extent().1).await?;
     let mut range = selection.read(&*session.host, flow).await.map_err(nested)?;
@@ -123,7 +126,8 @@ struct Observer<H: LockHost> {
     session: Session<H>,
     flow: Flow,
     name: Bytes,
-    /// Watches the key of the leader that was sent last, until that key is deleted or the watcher is canceled.
+    /// Watches the key of the leader that was sent last, until that key is deleted or the watcher is
+    /// canceled.
     leader: Option<H::Watch>,
     _memory: StreamBuffer,
 }
@@ -157,7 +161,8 @@ impl<H: LockHost> Observer<H> {
         }
     }
 
-    /// Waits for the first candidate after `revision`, at which the election had no candidate. The response has no key if the watcher is canceled, for example by a compaction.
+    /// Waits for the first candidate after `revision`, at which the election had no candidate. The response
+    /// has no key if the watcher is canceled, for example by a compaction.
     async fn first_after(&self, revision: i64) -> Result<Reserved<LeaderResponse>, Error> {
         let watch = self.watch(txn::below(&self.name), revision);
         loop {
@@ -165,7 +170,8 @@ impl<H: LockHost> Observer<H> {
             let put = events.into_iter().find(|event| event.r#type() == EventType::Put);
             let kv = put.and_then(|event| event.kv);
             if let (Some(header), Some(pair)) = (&mut header, &kv) {
-                // The header gets the revision of this put, since the watch response may have later events as well.
+                // The header gets the revision of this put, since the watch response may have later events as
+                // well.
                 header.revision = pair.mod_revision;
             }
             if kv.is_some() || canceled {
@@ -179,7 +185,8 @@ impl<H: LockHost> Observer<H> {
         self.session.watch(&[WatchCreateRequest { key, range_end, start_revision, ..Default::default() }])
     }
 
-    /// Receives the next response of a watcher. It is decoded only once its memory is reserved; until then it shares its events with all other watchers.
+    /// Receives the next response of a watcher. It is decoded only once its memory is reserved; until then it
+    /// shares its events with all other watchers.
     async fn receive(&self, watch: &H::Watch) -> Result<Reserved<WatchResponse>, Error> {
         let frame = next_frame(watch).await?;
         let permit = reserve(&self.flow, frame.encoded_len()).await?;

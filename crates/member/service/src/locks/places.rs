@@ -1,13 +1,19 @@
-//! Deletes the key of a client that has stopped waiting for a lock, since that key would otherwise block the lock.
+//! Deletes the key of a client that has stopped waiting for a lock, since that key would otherwise block the
+//! lock.
 //!
-//! A client's key in the queue of a lock is its *place*. A [`Claim`] tracks one write of that key by a call at this member.
+//! A client's key in the queue of a lock is its *place*. A [`Claim`] tracks one write of that key by a call
+//! at this member.
 //!
-//! A client may request the same lock twice with the same lease, here or at another member, and both calls then use the same key. So each call writes the key before it returns, which leaves a trace for the others. When the last call at this member is canceled and none has returned with the lock, the key is deleted, provided that no call at another member can hold the lock. Either condition proves that:
+//! A client may request the same lock twice with the same lease, here or at another member, and both calls
+//! then use the same key. So each call writes the key before it returns, which leaves a trace for the others.
+//! When the last call at this member is canceled and none has returned with the lock, the key is deleted,
+//! provided that no call at another member can hold the lock. Either condition proves that:
 //!
 //! - the key is unchanged since a call of this member created it, or wrote it while an older key existed; or
 //! - all versions of the key were written by this member's calls.
 //!
-//! A member that shuts down cancels the waiting calls, and keeps running until their keys are deleted ([`Places::released`]).
+//! A member that shuts down cancels the waiting calls, and keeps running until their keys are deleted
+//! ([`Places::released`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,21 +46,24 @@ impl Places {
     }
 }
 
-/// What this member's calls have done with a key since it was last created. The calls run on different shards, so their writes may be reported in any order.
+/// What this member's calls have done with a key since it was last created. The calls run on different
+/// shards, so their writes may be reported in any order.
 #[derive(Clone, Copy, Default)]
 struct Place {
     created: i64,
     /// The number of claims that have written the key and still wait for the lock.
     waiting: usize,
     versions: i64,
-    /// The revision of the last write that could not give the lock to a call that shares the key. 0 if there was no such write since a deletion began.
+    /// The revision of the last write that could not give the lock to a call that shares the key. 0 if there
+    /// was no such write since a deletion began.
     queued_at: i64,
     /// Whether a call has returned with the key, so that it must not be deleted.
     is_kept: bool,
 }
 
 impl Place {
-    /// Records a successful write of the key that was created at revision `created`. A newer key resets the place, and a write of an older key is ignored.
+    /// Records a successful write of the key that was created at revision `created`. A newer key resets the
+    /// place, and a write of an older key is ignored.
     fn take(&mut self, created: i64, queued_at: i64) {
         if created > self.created {
             *self = Place { created, ..Place::default() };
@@ -66,7 +75,8 @@ impl Place {
         }
     }
 
-    /// Removes a waiting claim on the key that was created at revision `created`. If it was the last and no call has kept the key, returns the place, whose key must then be deleted.
+    /// Removes a waiting claim on the key that was created at revision `created`. If it was the last and no
+    /// call has kept the key, returns the place, whose key must then be deleted.
     fn leave(&mut self, created: i64) -> Option<Place> {
         if created != self.created {
             return None;
@@ -91,7 +101,8 @@ impl Place {
     }
 }
 
-/// Tracks one write of a key, from before its proposal until its call ends. Dropping the last claim whose write has succeeded releases the place.
+/// Tracks one write of a key, from before its proposal until its call ends. Dropping the last claim whose
+/// write has succeeded releases the place.
 pub(super) struct Claim<H: LockHost> {
     pub(super) session: Session<H>,
     key: Bytes,
@@ -112,13 +123,15 @@ impl<H: LockHost> Claim<H> {
         act(&mut self.session.places().claimed.lock().get_mut(&self.key).expect("it has a claim").1)
     }
 
-    /// Records that the write has succeeded. `queued_at` is the write's revision, or `None` if it has rewritten the oldest key, which holds the lock.
+    /// Records that the write has succeeded. `queued_at` is the write's revision, or `None` if it has
+    /// rewritten the oldest key, which holds the lock.
     pub(super) fn take(&mut self, created: i64, queued_at: Option<i64>) {
         self.created = Some(created);
         self.with_place(|place| place.take(created, queued_at.unwrap_or(0)));
     }
 
-    /// Whether the key, as last written at `revision`, is safe from deletion by a canceled call: only this member could delete it, and has not begun to.
+    /// Whether the key, as last written at `revision`, is safe from deletion by a canceled call: only this
+    /// member could delete it, and has not begun to.
     pub(super) fn controls(&self, revision: i64) -> bool {
         self.with_place(|place| place.is_kept || place.queued_at == revision)
     }
@@ -129,7 +142,8 @@ impl<H: LockHost> Claim<H> {
     }
 
     async fn release(self, place: Place) {
-        // The deletion is retried, since there may be no quorum for a while, or all writes may be refused. It is conditional, so repeating it does no harm.
+        // The deletion is retried, since there may be no quorum for a while, or all writes may be refused. It
+        // is conditional, so repeating it does no harm.
         loop {
             if !self.session.refuses_writes() {
                 match self.session.release(place.deletion(&self.key)).await {

@@ -1,9 +1,11 @@
-//! The queue of a lock or an election. Each waiting client has a key below the lock's name, and the oldest key holds the lock.
+//! The queue of a lock or an election. Each waiting client has a key below the lock's name, and the oldest
+//! key holds the lock.
 //!
-//! A waiter watches the key that was created last before its own, and no other, so a release wakes one waiter. It watches
-//! its own key too: when its lease expires, it has lost its place.
+//! A waiter watches the key that was created last before its own, and no other, so a release wakes one
+//! waiter. It watches its own key too: when its lease expires, it has lost its place.
 //!
-//! A canceled call's future is dropped, so it begins no further write. Only a write that may already be in a log is awaited beyond the call, so that [`super::places`] can delete its key.
+//! A canceled call's future is dropped, so it begins no further write. Only a write that may already be in a
+//! log is awaited beyond the call, so that [`super::places`] can delete its key.
 
 use std::sync::Arc;
 
@@ -29,7 +31,8 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) revision: i64,
     /// The header of the transaction that wrote the key.
     pub(super) header: Option<ResponseHeader>,
-    /// Whether the key was written while it was the oldest. After such a write, no other member deletes the key for a canceled call.
+    /// Whether the key was written while it was the oldest. After such a write, no other member deletes the
+    /// key for a canceled call.
     is_protected: bool,
     /// Whether the key was created in an empty queue, so that the client got the lock at once.
     was_free: bool,
@@ -89,7 +92,8 @@ impl<H: LockHost> LockWaiter<H> {
             let oldest = pair_at(&mut created, 1)?;
             let is_oldest = own.key == oldest.key;
             let join = TxnRequest {
-                // The second comparison keeps `is_oldest` valid: while the oldest key exists, it does not change which key has the lock.
+                // The second comparison keeps `is_oldest` valid: while the oldest key exists, it does not
+                // change which key has the lock.
                 compare: vec![
                     txn::created_at(&key, own.create_revision),
                     txn::created_at(&oldest.key, oldest.create_revision),
@@ -106,7 +110,9 @@ impl<H: LockHost> LockWaiter<H> {
         }
     }
 
-    /// Creates the key, or rewrites the key that was created at revision `created`. A detached task waits for the outcome, under the call's reservation, and releases the place if the call has been canceled by then.
+    /// Creates the key, or rewrites the key that was created at revision `created`. A detached task waits for
+    /// the outcome, under the call's reservation, and releases the place if the call has been canceled by
+    /// then.
     async fn write(
         &mut self,
         request: TxnRequest,
@@ -138,7 +144,8 @@ impl<H: LockHost> LockWaiter<H> {
         Ok(response)
     }
 
-    /// Waits until every older key is deleted, and returns the header of the transaction that found no older key.
+    /// Waits until every older key is deleted, and returns the header of the transaction that found no older
+    /// key.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
         if self.was_free {
             self.claim.keep();
@@ -158,8 +165,9 @@ impl<H: LockHost> LockWaiter<H> {
             };
             let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
                 if !self.is_protected && !self.claim.controls(own.mod_revision) {
-                    // A call at another member has the same key. It must not delete the key when it is canceled, and it may
-                    // have returned with the lock already. After any further write, neither member deletes it.
+                    // A call at another member has the same key. It must not delete the key when it is
+                    // canceled, and it may have returned with the lock already. After any further write,
+                    // neither member deletes it.
                     let write = TxnRequest {
                         compare: vec![txn::modified_at(&self.key, own.mod_revision)],
                         success: vec![txn::touch(&self.key)],
@@ -192,7 +200,8 @@ impl<H: LockHost> LockWaiter<H> {
         }));
         loop {
             let response = next_frame(&watch).await?.to_message();
-            // A compaction cancels a watcher that is behind, and a change of users cancels a watcher whose keys the client may no longer read. In all cases the caller reads the queue again.
+            // A compaction cancels a watcher that is behind, and a change of users cancels a watcher whose
+            // keys the client may no longer read. In all cases the caller reads the queue again.
             if !response.events.is_empty() || response.canceled {
                 return Ok(());
             }

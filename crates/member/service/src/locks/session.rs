@@ -1,7 +1,8 @@
 //! The requests that a lock or an election makes in the name of its client.
 //!
-//! As in etcd, they go through the KV and lease functions, so they are checked and proposed as if the client had sent them. A request
-//! that is rejected because other users changed meanwhile is retried, since the client of a long call should not notice that.
+//! As in etcd, they go through the KV and lease functions, so they are checked and proposed as if the client
+//! had sent them. A request that is rejected because other users changed meanwhile is retried, since the
+//! client of a long call should not notice that.
 
 use std::sync::Arc;
 
@@ -100,7 +101,9 @@ impl<H: LockHost> Session<H> {
         }
     }
 
-    /// Proposes the transaction that creates or rewrites the client's key in a queue. Once it may be in a log, this waits for the outcome even if the client is gone, because a key that is created after its client got an error must be deleted.
+    /// Proposes the transaction that creates or rewrites the client's key in a queue. Once it may be in a
+    /// log, this waits for the outcome even if the client is gone, because a key that is created after its
+    /// client got an error must be deleted.
     pub(super) async fn write(&self, request: TxnRequest, link: &CallerLink) -> Result<TxnResponse, Error> {
         let host = &*self.host;
         apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(nested)?;
@@ -114,7 +117,8 @@ impl<H: LockHost> Session<H> {
         }
     }
 
-    /// Deletes the key of a canceled call. The member does so with its own permissions, since the client may have lost its permissions.
+    /// Deletes the key of a canceled call. The member does so with its own permissions, since the client may
+    /// have lost its permissions.
     pub(super) async fn release(&self, request: TxnRequest) -> Result<(), Error> {
         let caller = engine::internal_caller(&self.host.shared().auth);
         self.propose(&caller, &request, ProposalMode::Normal, None).await.map(drop)
@@ -177,7 +181,8 @@ impl<H: LockHost> Session<H> {
         result
     }
 
-    /// Opens a stream with these watchers. Each is canceled if the client lacks or loses the permission to read its keys.
+    /// Opens a stream with these watchers. Each is canceled if the client lacks or loses the permission to
+    /// read its keys.
     pub(super) fn watch(&self, watchers: &[WatchCreateRequest]) -> H::Watch {
         let stream = Arc::clone(&self.host).open_watch();
         for request in watchers {

@@ -17,13 +17,17 @@ use crate::ServiceHost;
 use crate::consensus::read_keys;
 use crate::leases::{RETRY_INTERVAL, request_from_leader};
 
-/// Batches can overlap: the next one is sent before the response to the last has arrived. This is the shortest time between them. A nearby leader responds sooner than this, and so gets one large batch at a time.
+/// Batches can overlap: the next one is sent before the response to the last has arrived. This is the
+/// shortest time between them. A nearby leader responds sooner than this, and so gets one large batch at a
+/// time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
-/// The gap after a batch grows by this much for each client request in it. Under high load, batches therefore stop overlapping and grow instead, which costs less CPU.
+/// The gap after a batch grows by this much for each client request in it. Under high load, batches therefore
+/// stop overlapping and grow instead, which costs less CPU.
 const GAP_PER_REQUEST: Duration = Duration::from_micros(500);
 
-/// The renewals that wait to be forwarded. Those that arrive soon after a batch was sent share the next batch, since thousands of clients may renew one lease each at the same time.
+/// The renewals that wait to be forwarded. Those that arrive soon after a batch was sent share the next
+/// batch, since thousands of clients may renew one lease each at the same time.
 #[derive(Default)]
 pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
 
@@ -112,7 +116,9 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
     }
 }
 
-/// Renews at the leader without a read round there. This member's own read round runs concurrently and confirms the leader's term, so both need only one round trip. It is used if this member and the leader are a quorum.
+/// Renews at the leader without a read round there. This member's own read round runs concurrently and
+/// confirms the leader's term, so both need only one round trip. It is used if this member and the leader are
+/// a quorum.
 async fn renew_during_round(host: &impl ServiceHost, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
     let term = host.status().term();
     let began = host.now();
@@ -122,12 +128,14 @@ async fn renew_during_round(host: &impl ServiceHost, ids: &[i64], limit: Duratio
         pending().await
     };
     let mut renewed = clock::race(drive_round, host.renew_at_leader(ids, Some(term), limit)).await?;
-    // The round completes only once this member has caught up. If this member lags, the renewal is repeated, and the leader runs the round instead.
+    // The round completes only once this member has caught up. If this member lags, the renewal is repeated,
+    // and the leader runs the round instead.
     clock::timeout(host, host.now() - began + RETRY_INTERVAL, round.as_mut()).await;
     if !matches!(round.take_output(), Some(Ok(()))) || host.status().term() != term {
         return host.renew_at_leader(ids, None, limit).await;
     }
-    // The leader may not yet have applied a revocation that a client already knows of. This member has, after its round, so it checks that each lease still exists.
+    // The leader may not yet have applied a revocation that a client already knows of. This member has, after
+    // its round, so it checks that each lease still exists.
     let lessor = host.shared().lessor.lock();
     for (id, renewed) in
         ids.iter().zip(&mut renewed).filter(|(_, renewed)| matches!(renewed, Renewed::For(_)))

@@ -1,10 +1,15 @@
 //! Slows a tenant that writes faster than its rate, or whose old versions are about to fill the database.
 //!
-//! **Space.** Tenants may fill 95% of the database's quota. Each tenant has a *margin*: its writes are slowed when less than twice its margin is left, and refused when only its margin is left. The tenant with the most old versions relative to its quota has a margin of a tenth of the database. The margins of the others are smaller in proportion, so a second tenant that also writes too much is stopped as well. A margin is at most half the size of the tenant's old versions, so a database that is full of live keys slows no tenant.
+//! **Space.** Tenants may fill 95% of the database's quota. Each tenant has a *margin*: its writes are slowed
+//! when less than twice its margin is left, and refused when only its margin is left. The tenant with the
+//! most old versions relative to its quota has a margin of a tenth of the database. The margins of the others
+//! are smaller in proportion, so a second tenant that also writes too much is stopped as well. A margin is at
+//! most half the size of the tenant's old versions, so a database that is full of live keys slows no tenant.
 //!
 //! **Write rate.** A tenant's writes are measured in the index, so writes through other members count too.
 //!
-//! Under both limits, small writes have an allowance of their own, so that a Kubernetes control plane can still renew its Lease objects.
+//! Under both limits, small writes have an allowance of their own, so that a Kubernetes control plane can
+//! still renew its Lease objects.
 
 use std::time::Duration;
 
@@ -16,7 +21,8 @@ use parking_lot::Mutex;
 use super::Limit;
 use crate::ServiceHost;
 
-/// The longest delay of a write. One that would have to wait longer is refused, since etcdctl waits only five seconds for a response.
+/// The longest delay of a write. One that would have to wait longer is refused, since etcdctl waits only five
+/// seconds for a response.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
 /// A tenant may write this many seconds' worth of its rate in one burst.
@@ -25,10 +31,12 @@ const BURST_SECONDS: f64 = 10.0;
 /// The most bytes of a small write. A Lease of Kubernetes has less than half of that.
 const SMALL_WRITE: u64 = 2_048;
 
-/// Sets the allowance for small writes: at that rate, they would fill the free space in this many seconds. Kubernetes compacts an old version within 600 seconds.
+/// Sets the allowance for small writes: at that rate, they would fill the free space in this many seconds.
+/// Kubernetes compacts an old version within 600 seconds.
 const FILL_SECONDS: u64 = 1_800;
 
-/// The assumed number of members over which clients spread their writes. Each member sees only its own writes in flight.
+/// The assumed number of members over which clients spread their writes. Each member sees only its own writes
+/// in flight.
 const MEMBERS: u64 = 3;
 
 /// A write that is to be admitted, as seen by one of the tenants that it affects.
@@ -37,7 +45,8 @@ pub(super) struct Attempt {
     /// The bytes of the tenant's other writes that this process has admitted, and not applied yet.
     pub(super) in_flight: u64,
     pub(super) waited: Duration,
-    /// The time that counts as already waited for the limit on space. It is [`LONGEST_WAIT`] if kept history can still be removed.
+    /// The time that counts as already waited for the limit on space. It is [`LONGEST_WAIT`] if kept history
+    /// can still be removed.
     pub(super) waited_for_space: Duration,
     /// Whether a write rate applies.
     pub(super) has_rate: bool,
@@ -63,7 +72,9 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Drains `rate` bytes per second until `now`. Returns whether the remaining bytes plus `in_flight` fit into one burst. The allowed burst grows with the time that the write has `waited`, so that older writes go first.
+    /// Drains `rate` bytes per second until `now`. Returns whether the remaining bytes plus `in_flight` fit
+    /// into one burst. The allowed burst grows with the time that the write has `waited`, so that older
+    /// writes go first.
     fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64, waited: Duration) -> bool {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.drained_at, now));
         self.bytes = (self.bytes - rate as f64 * elapsed.as_secs_f64()).max(0.0);
@@ -80,7 +91,8 @@ impl Throttle {
         tenant: &Tenant,
         attempt: &Attempt,
     ) -> Result<(), Limit> {
-        // The bytes in flight are multiplied by the members, and doubled: a fast member can admit a second round of writes before those of the others are applied.
+        // The bytes in flight are multiplied by the members, and doubled: a fast member can admit a second
+        // round of writes before those of the others are applied.
         let pending = attempt.bytes + 2 * MEMBERS * attempt.in_flight;
         let (limit, allowance) = if attempt.waited_for_space < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
@@ -110,7 +122,8 @@ impl Throttle {
         let sizes = host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix));
         let written = sizes.version_bytes.saturating_sub(sizes.deleted_bytes);
         match recent.measured.replace((tenant.prefix.clone(), tenant.write_rate, written)) {
-            // A compaction between two measurements shrinks the versions, so the writes of that interval may go uncounted.
+            // A compaction between two measurements shrinks the versions, so the writes of that interval may
+            // go uncounted.
             Some((prefix, rate, before)) if prefix == tenant.prefix && rate == tenant.write_rate => {
                 recent.all.bytes += written.saturating_sub(before) as f64;
             }
@@ -120,7 +133,8 @@ impl Throttle {
     }
 }
 
-/// How long a write of a tenant has to wait for lack of space, if `pending` bytes are added. [`Duration::MAX`] refuses it.
+/// How long a write of a tenant has to wait for lack of space, if `pending` bytes are added.
+/// [`Duration::MAX`] refuses it.
 pub(super) fn delay_for_space(
     host: &impl ServiceHost,
     all: &[Tenant],
@@ -152,7 +166,8 @@ impl OldVersions {
     }
 }
 
-/// Computes the delay by the rule for space in the module's header. `own` and `all` are lazy, so that no tenant is measured while there is enough room.
+/// Computes the delay by the rule for space in the module's header. `own` and `all` are lazy, so that no
+/// tenant is measured while there is enough room.
 fn delay(
     capacity: u64,
     used: u64,

@@ -1,6 +1,9 @@
 //! Cancels open watches whose users may no longer read their keys.
 //!
-//! Each shard knows the users of its watch streams. After a change of users or roles it checks all streams once, which is a *round* here. A round proceeds in steps, so that other clients are served in between. A stream sends nothing until it has been checked, so no event follows the loss of a permission. The watchers of a stream are checked only if the set of keys that its user may read has changed.
+//! Each shard knows the users of its watch streams. After a change of users or roles it checks all streams
+//! once, which is a *round* here. A round proceeds in steps, so that other clients are served in between. A
+//! stream sends nothing until it has been checked, so no event follows the loss of a permission. The watchers
+//! of a stream are checked only if the set of keys that its user may read has changed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,7 +19,8 @@ const REVOKED: &str = "rpc error: code = PermissionDenied desc = etcdserver: per
 /// How many streams and watchers are checked in one step, which takes less than a millisecond.
 const STEP: usize = 1_000;
 
-/// How many watchers are checked at once for a stream that has something to send. A stream with more watchers waits for the round to reach it.
+/// How many watchers are checked at once for a stream that has something to send. A stream with more watchers
+/// waits for the round to reach it.
 const STEP_BEFORE_SENDING: usize = 100;
 
 /// The users of one thread's watch streams.
@@ -24,7 +28,8 @@ pub struct WatchRights {
     reason: Arc<str>,
     /// [`Auth::changes`] when the last round through all streams began.
     seen: u64,
-    /// The number of streams that the round has not checked yet. They are the streams after `last` in ID order, wrapping around at the end.
+    /// The number of streams that the round has not checked yet. They are the streams after `last` in ID
+    /// order, wrapping around at the end.
     left: usize,
     last: Option<StreamId>,
     users: BTreeMap<Identity, User>,
@@ -88,8 +93,8 @@ impl WatchRights {
         }
     }
 
-    /// Whether a stream may send what it has: all of its watchers are permitted. If that is not known yet, `waker` is woken
-    /// once it is.
+    /// Whether a stream may send what it has: all of its watchers are permitted. If that is not known yet,
+    /// `waker` is woken once it is.
     pub fn may_send(
         &mut self,
         auth: &Auth,
@@ -153,7 +158,8 @@ impl WatchRights {
             self.streams.insert(stream, open);
             self.left = match had_other {
                 true => self.streams.len(),
-                // The new stream may sort before streams that the current round has not checked yet, so the round must visit one more.
+                // The new stream may sort before streams that the current round has not checked yet, so the
+                // round must visit one more.
                 false => self.left + usize::from(self.left > 0),
             };
         }
@@ -175,7 +181,8 @@ impl WatchRights {
 
 impl User {
     fn new(auth: &Auth, identity: &Identity) -> Self {
-        // The counter is read first, so that a change between the two reads causes the keys to be determined again.
+        // The counter is read first, so that a change between the two reads causes the keys to be determined
+        // again.
         let seen = auth.changes();
         Self { seen, readable: auth.read(|store| store.readable(identity)), streams: 0 }
     }
@@ -298,7 +305,8 @@ mod tests {
         assert_eq!(hub.counts().watchers, WATCHES / 2, "those of the other key go on");
     }
 
-    /// A hundred thousand watches of a thousand users. The cost of a change must not depend on the watches that it does not affect.
+    /// A hundred thousand watches of a thousand users. The cost of a change must not depend on the watches
+    /// that it does not affect.
     #[test]
     fn only_the_streams_of_affected_users_are_touched_by_a_change() {
         const STREAMS: usize = 100_000;

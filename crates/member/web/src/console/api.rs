@@ -1,13 +1,14 @@
 //! The console's entrance to the JSON API, below `/console/api/`. It differs from `/v3/` in four ways:
 //!
-//! - It serves only the methods that the console uses, and no writes without `--enable-console-writes`. A proxy can therefore
-//!   publish `/console/` alone.
-//! - It ignores the header `Authorization`, which a proxy with basic authentication uses. The token is in `Grpc-Metadata-Token`.
+//! - It serves only the methods that the console uses, and no writes without `--enable-console-writes`. A
+//!   proxy can therefore publish `/console/` alone.
+//! - It ignores the header `Authorization`, which a proxy with basic authentication uses. The token is in
+//!   `Grpc-Metadata-Token`.
 //! - The browser's certificate identifies the user.
 //! - The entries of the log have their [undo commands](super::undo).
 //!
-//! A browser presents its certificate for requests of any page. So each request must have the header `Cairn-Console`, which
-//! other origins cannot send: their preflight request is refused.
+//! A browser presents its certificate for requests of any page. So each request must have the header
+//! `Cairn-Console`, which other origins cannot send: their preflight request is refused.
 
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
@@ -24,7 +25,8 @@ pub(crate) const PREFIX: &str = api::access::Route::ConsoleApi.path();
 
 const MARKER: &str = "cairn-console";
 
-/// The paths that change data. Edits are transactions that compare the key's revision. A new key with a TTL also needs a lease, and a lock is released by revoking its lease.
+/// The paths that change data. Edits are transactions that compare the key's revision. A new key with a TTL
+/// also needs a lease, and a lock is released by revoking its lease.
 const WRITES: [&str; 3] = ["kv/txn", "lease/grant", "lease/revoke"];
 
 /// The facts about the member and the connection that [`translate`] needs.
@@ -44,7 +46,9 @@ pub(crate) struct Context<'a> {
     pub(crate) outage: Option<&'a [String]>,
 }
 
-/// While a member has no leader, returns the IDs of the members that are not connected to it. They explain why signing in fails, so they are sent without a login. That reveals nothing new, because `/metrics` has these IDs too. Names and URLs are not sent.
+/// While a member has no leader, returns the IDs of the members that are not connected to it. They explain
+/// why signing in fails, so they are sent without a login. That reveals nothing new, because `/metrics` has
+/// these IDs too. Names and URLs are not sent.
 pub(crate) fn outage(member: &Member) -> Option<Vec<String>> {
     let is_missing =
         |id: u64| id != member.id() && !member.replication.is_replica() && member.active_since(id).is_none();
@@ -53,7 +57,8 @@ pub(crate) fn outage(member: &Member) -> Option<Vec<String>> {
     })
 }
 
-/// Turns a request below [`PREFIX`] into one for the JSON gateway. Returns the response instead if the gateway is not needed.
+/// Turns a request below [`PREFIX`] into one for the JSON gateway. Returns the response instead if the
+/// gateway is not needed.
 pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Option<Response<Bytes>> {
     if request.method() != Method::POST {
         return Some(not_allowed(&Method::POST));
@@ -102,7 +107,9 @@ pub(crate) fn is_for_log(request: &Request<()>) -> bool {
     request.uri().path().strip_prefix(json::PREFIX) == api::Method::Log.json_paths().first().copied()
 }
 
-/// Whether the connection appears to come directly from the browser, because a proxy's certificate must not sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that does so too, and adds no header, gains nothing here: it could also pass gRPC, for which its certificate counts anyway.
+/// Whether the connection appears to come directly from the browser, because a proxy's certificate must not
+/// sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that does so too, and adds no
+/// header, gains nothing here: it could also pass gRPC, for which its certificate counts anyway.
 fn is_direct(request: &Request<()>) -> bool {
     request.version() == Version::HTTP_2 && !has_proxy_header(request)
 }

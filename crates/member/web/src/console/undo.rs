@@ -1,4 +1,5 @@
-//! Adds to each entry of the console's change log the `cairn undo` command that reverts it. The page adds only the flags for the connection.
+//! Adds to each entry of the console's change log the `cairn undo` command that reverts it. The page adds
+//! only the flags for the connection.
 
 use api::cairnpb::{LogEntry, LogResponse};
 use change_log::undo::{Command, Keys, key_count};
@@ -12,7 +13,8 @@ use crate::endpoints::error;
 const SKIPS_LOCKS: &str = "It skips the keys of locks and elections, and keys whose lease has expired.";
 const SKIPS_LEASED: &str = "It skips keys with a lease, which may be locks, unless you add --include-leased.";
 
-/// Adds the field `undo` to each entry in the gateway's response to `Log`. An error response passes unchanged.
+/// Adds the field `undo` to each entry in the gateway's response to `Log`. An error response passes
+/// unchanged.
 pub(crate) async fn with_commands(response: Response<Body>) -> Response<Body> {
     if response.status() != StatusCode::OK {
         return response;
@@ -40,7 +42,8 @@ fn undo(entry: &LogEntry) -> Option<Value> {
     let note = match command.keys {
         Keys::Container(_) => None,
         _ if entry.lease != 0 => None,
-        // An entry that only deleted keys is undone like with the console's Undo button: the keys return with their leases, if those are still alive.
+        // An entry that only deleted keys is undone like with the console's Undo button: the keys return with
+        // their leases, if those are still alive.
         _ if entry.deleted == key_count(entry) => {
             command.flags.push("--include-leased".to_owned());
             Some(SKIPS_LOCKS)

@@ -1,4 +1,5 @@
-//! Reserves memory for a long JSON request: before the rest of its body is read, and again before it is parsed.
+//! Reserves memory for a long JSON request: before the rest of its body is read, and again before it is
+//! parsed.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -20,10 +21,12 @@ use crate::json::translate;
 /// A body of at most this many bytes needs no reservation.
 const SHORT: usize = 4 << 10;
 
-/// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in the WAL's buffer.
+/// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in
+/// the WAL's buffer.
 const COPIES: usize = 3;
 
-/// Parsing this many bytes, of the text and of the parsed form together, costs about as much as visiting one key.
+/// Parsing this many bytes, of the text and of the parsed form together, costs about as much as visiting one
+/// key.
 const BYTES_PER_KEY: usize = 50;
 
 /// A value that costs more keys than this, which is about a millisecond, is parsed on another thread.
@@ -35,7 +38,8 @@ pub(super) fn client(request: &http::Request<()>) -> Client {
     Client { connection, user: String::new(), class: Class::Normal }
 }
 
-/// Converts a JSON value to an encoded message. A long value is parsed on another thread, once `reservation` has room for its parsed form.
+/// Converts a JSON value to an encoded message. A long value is parsed on another thread, once `reservation`
+/// has room for its parsed form.
 pub(super) async fn parse(
     (budget, client): (&Budget, &Client),
     reservation: &Reservation,
@@ -132,7 +136,8 @@ impl<B: Body + Send + 'static> Admitted<B> {
                 Some(Some(body)) => {
                     transport::wait_for_memory((&budget, &client.connection), body, length, memory).await??
                 }
-                // The body comes from a WebSocket, which can simply wait, because it shares its connection with no other request.
+                // The body comes from a WebSocket, which can simply wait, because it shares its connection
+                // with no other request.
                 _ => memory.await?,
             };
             Ok((permit, body))

@@ -1,10 +1,12 @@
 //! Calls the services for the JSON gateway, and converts their responses.
 //!
-//! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client that does not read.
-//! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
-//! lets the budget see that the client holds memory.
+//! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client
+//! that does not read. So a response is converted in short steps, and only while the socket has room. Its
+//! piece of protobuf is kept meanwhile, which lets the budget see that the client holds memory.
 //!
-//! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, and both begin with their length. So a response of several steps is converted twice, and the first pass only measures its text. If the response is not in memory as a whole, `grpc` sends it twice, the first time as a preview.
+//! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, and both begin with their length. So a
+//! response of several steps is converted twice, and the first pass only measures its text. If the response
+//! is not in memory as a whole, `grpc` sends it twice, the first time as a preview.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -124,7 +126,8 @@ fn timeout(value: &HeaderValue) -> Result<Option<Duration>, Status> {
     parsed.ok_or_else(|| Status::invalid_argument(format!("invalid grpc-timeout: {text}")))
 }
 
-/// Builds the metadata of a call from the headers of the HTTP request: the token, the headers that identify the client, and those with the prefix [`METADATA`].
+/// Builds the metadata of a call from the headers of the HTTP request: the token, the headers that identify
+/// the client, and those with the prefix [`METADATA`].
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -157,7 +160,8 @@ pub(super) struct Piece {
 struct Measurement {
     /// The bytes of text so far.
     text: usize,
-    /// The `length`, `buffer` and `source` at the start of the response, from which the second pass begins. It is None for a preview, because `grpc` then sends the response again.
+    /// The `length`, `buffer` and `source` at the start of the response, from which the second pass begins.
+    /// It is None for a preview, because `grpc` then sends the response again.
     start: Option<(usize, BytesMut, Bytes)>,
 }
 
@@ -268,7 +272,8 @@ impl JsonResponses {
         }
     }
 
-    /// Moves the next bytes of the source to the buffer, once the socket has room and it is this connection's turn.
+    /// Moves the next bytes of the source to the buffer, once the socket has room and it is this connection's
+    /// turn.
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let is_scarce = self.budget.is_critical();
         let step = if is_scarce { SHORT_STEP } else { STEP };
@@ -316,7 +321,8 @@ impl JsonResponses {
         Ok(None)
     }
 
-    /// Converts the start of the buffer: a short message if it is complete, or the available part of a long one. Messages are never compressed, because the gateway's calls do not accept compression.
+    /// Converts the start of the buffer: a short message if it is complete, or the available part of a long
+    /// one. Messages are never compressed, because the gateway's calls do not accept compression.
     fn convert(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let mut text = Vec::new();
         if self.converter.is_none() {

@@ -1,6 +1,9 @@
-//! Both directions of a WebSocket, for one task. A long message is one frame, which is sent while it is produced.
+//! Both directions of a WebSocket, for one task. A long message is one frame, which is sent while it is
+//! produced.
 //!
-//! The WebSocket library sends only whole messages, so this module writes the frames itself (RFC 6455, section 5.2). The library also writes while it reads, in order to respond to pings. So reading pauses during a frame, and the library's queue is flushed before a frame begins.
+//! The WebSocket library sends only whole messages, so this module writes the frames itself (RFC 6455,
+//! section 5.2). The library also writes while it reads, in order to respond to pings. So reading pauses
+//! during a frame, and the library's queue is flushed before a frame begins.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,7 +25,8 @@ type Stream = WebSocketStream<Metered>;
 /// The first byte of a frame that contains a whole text message: the FIN bit and the text opcode.
 const WHOLE_TEXT: u8 = 0x81;
 
-/// An extension of a call over a WebSocket. Through it, the response body announces the length of a message that it yields in several parts.
+/// An extension of a call over a WebSocket. Through it, the response body announces the length of a message
+/// that it yields in several parts.
 #[derive(Clone, Default)]
 pub(super) struct LongFrame(Arc<Mutex<Option<usize>>>);
 
@@ -70,7 +74,8 @@ impl Duplex {
         self.stream.lock().get_ref().is_refused()
     }
 
-    /// Sends a text message, or its next part. The first of several parts must come with the `length` of the whole message.
+    /// Sends a text message, or its next part. The first of several parts must come with the `length` of the
+    /// whole message.
     pub(super) async fn send(&self, text: Bytes, length: Option<usize>) -> Result<(), Error> {
         let mut rest = text;
         if self.left.load(Ordering::Relaxed) == 0 {

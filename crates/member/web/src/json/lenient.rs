@@ -1,6 +1,8 @@
-//! Accepts two forms of JSON that some languages write: base64 with line breaks, and whole numbers in strings with a decimal point or an exponent.
+//! Accepts two forms of JSON that some languages write: base64 with line breaks, and whole numbers in strings
+//! with a decimal point or an exponent.
 //!
-//! `prost-reflect`, which parses requests, accepts neither. If it refuses a request, such values are rewritten in its form, and the request is parsed again.
+//! `prost-reflect`, which parses requests, accepts neither. If it refuses a request, such values are
+//! rewritten in its form, and the request is parsed again.
 
 use prost_reflect::{Kind, MessageDescriptor};
 use serde_json::{Map, Value};

@@ -1,6 +1,8 @@
 //! Converts a long message to JSON piece by piece, while it arrives.
 //!
-//! A long message mostly consists of short ones, which may be nested. So a short field is written once it is complete, and a long message or value as far as it has arrived. No long value is ever in memory as a whole.
+//! A long message mostly consists of short ones, which may be nested. So a short field is written once it is
+//! complete, and a long message or value as far as it has arrived. No long value is ever in memory as a
+//! whole.
 
 use bytes::{Buf as _, BytesMut};
 use protojson::{Content, Kind, Malformed, Object, Style};
@@ -20,7 +22,8 @@ struct Open {
     string: Option<usize>,
 }
 
-/// The start of an encoded field: its number, the size of its tag and length (`head`), and the size of its value (`length`).
+/// The start of an encoded field: its number, the size of its tag and length (`head`), and the size of its
+/// value (`length`).
 struct Field {
     number: u32,
     head: usize,
@@ -102,7 +105,8 @@ impl Open {
     /// Writes what has arrived of an open string. Returns false if more input is needed.
     fn continue_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> bool {
         let Some(left) = self.string else { return true };
-        // Only whole groups of three bytes are written, because base64 pads a shorter group, which is valid only at the end.
+        // Only whole groups of three bytes are written, because base64 pads a shorter group, which is valid
+        // only at the end.
         let length = if left <= input.len() { left } else { input.len() / 3 * 3 };
         protojson::write_base64(&input[..length], out);
         input.advance(length);

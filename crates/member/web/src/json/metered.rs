@@ -1,4 +1,5 @@
-//! Wraps the socket of a WebSocket, and reserves memory for a message while it arrives. The reservation must happen at this level, because the WebSocket library returns only whole messages.
+//! Wraps the socket of a WebSocket, and reserves memory for a message while it arrives. The reservation must
+//! happen at this level, because the WebSocket library returns only whole messages.
 
 use std::io;
 use std::pin::Pin;

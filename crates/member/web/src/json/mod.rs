@@ -1,6 +1,8 @@
 //! The API as JSON over HTTP, below `/v3/`.
 //!
-//! Each path stands for a method. The JSON value of the request becomes the method's message, by reflection over the descriptors of `proto/`. The message goes to `grpc` without a socket, and the response becomes JSON: one value, or for a stream one line `{"result": …}` for each response.
+//! Each path stands for a method. The JSON value of the request becomes the method's message, by reflection
+//! over the descriptors of `proto/`. The message goes to `grpc` without a socket, and the response becomes
+//! JSON: one value, or for a stream one line `{"result": …}` for each response.
 //!
 //! ```text
 //! POST /v3/kv/range {"key": "Zm9v"}
@@ -10,10 +12,11 @@
 //!   -> translate: {"header": {"cluster_id": "…", …}, "kvs": [{"key": "Zm9v", …}], "count": "1"}
 //! ```
 //!
-//! `prost-reflect` reads requests, and `protojson` writes responses. The modules `split` and `lenient` exist because `prost-reflect` parses only one complete value at a time, and is stricter than etcd.
+//! `prost-reflect` reads requests, and `protojson` writes responses. The modules `split` and `lenient` exist
+//! because `prost-reflect` parses only one complete value at a time, and is stricter than etcd.
 //!
-//! Errors have the form `{"error", "code", "message"}`, with the HTTP status of the gRPC code. That is the form of etcd 3.5.
-//! Versions 3.6 and 3.7 leave `error` out, and their clients ignore it.
+//! Errors have the form `{"error", "code", "message"}`, with the HTTP status of the gRPC code. That is the
+//! form of etcd 3.5. Versions 3.6 and 3.7 leave `error` out, and their clients ignore it.
 
 mod admitted;
 mod call;
@@ -61,7 +64,8 @@ const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     HeaderValue::from_static("application/grpc"),
 );
 
-/// The memory that is reserved for an open stream. It covers the stream's connection, which it rarely shares, and the text that waits for its client.
+/// The memory that is reserved for an open stream. It covers the stream's connection, which it rarely shares,
+/// and the text that waits for its client.
 const STREAM_BYTES: usize = 48 << 10;
 
 /// The prefix of the paths in etcd's beta versions, which is still accepted.
@@ -88,7 +92,8 @@ pub(crate) fn has_token(headers: &HeaderMap) -> bool {
         || socket::is_requested(headers) && socket::token(headers).is_some()
 }
 
-/// Marks a request whose client certificate identifies the user. Without this marker, the gateway ignores certificates.
+/// Marks a request whose client certificate identifies the user. Without this marker, the gateway ignores
+/// certificates.
 #[derive(Clone, Copy)]
 pub(crate) struct CertificateIsUser;
 
@@ -102,11 +107,13 @@ pub(crate) struct Json {
 impl Json {
     /// A gateway to services that accept messages of up to `limit` bytes.
     pub(crate) fn new(limit: usize, budget: admission::Budget) -> Self {
-        // The limit is doubled, because base64 makes a message a third longer, and names and numbers are longer as text. Clients that add much white space may still exceed it.
+        // The limit is doubled, because base64 makes a message a third longer, and names and numbers are
+        // longer as text. Clients that add much white space may still exceed it.
         Self { limit: limit.saturating_mul(2), budget }
     }
 
-    /// Serves one request to a path below [`PREFIX`]. Moves the body out of `body` if there is a method at that path.
+    /// Serves one request to a path below [`PREFIX`]. Moves the body out of `body` if there is a method at
+    /// that path.
     pub(crate) async fn respond<B>(
         &self,
         services: &Services,
@@ -127,7 +134,8 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request body was already consumed"));
         };
-        // A blocking call is canceled when its connection closes, because a client that has disconnected must not get a lock.
+        // A blocking call is canceled when its connection closes, because a client that has disconnected must
+        // not get a lock.
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>().filter(|_| route.method.blocks()) {
             open.cancel_on_close();
         }
@@ -193,7 +201,8 @@ async fn one(mut responses: JsonResponses) -> Response<Body> {
     }
 }
 
-/// The HTTP response of a method that returns a stream. The headers wait for the first message, because an error in its place decides the HTTP status.
+/// The HTTP response of a method that returns a stream. The headers wait for the first message, because an
+/// error in its place decides the HTTP status.
 async fn stream(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
         Some(Err(status)) => refusal::of_stream(&status),
@@ -225,7 +234,8 @@ pub(crate) struct Reading<'a> {
 
 #[cfg(any(test, feature = "fuzzing"))]
 impl<'a> Reading<'a> {
-    /// A parser for the method with this number, modulo the number of methods, and for values of up to `limit` bytes.
+    /// A parser for the method with this number, modulo the number of methods, and for values of up to
+    /// `limit` bytes.
     pub(crate) fn nth(number: usize, limit: usize) -> Self {
         Self { route: ROUTES.nth(number), limit }
     }

@@ -17,7 +17,8 @@ struct ErrorBody<'a> {
     message: &'a str,
 }
 
-/// The JSON of an error in place of a stream's next response. It has the fields of etcd 3.5, and also `code`, which later versions have instead of `grpc_code`.
+/// The JSON of an error in place of a stream's next response. It has the fields of etcd 3.5, and also `code`,
+/// which later versions have instead of `grpc_code`.
 #[derive(Serialize)]
 struct StreamError<'a> {
     grpc_code: i32,
@@ -39,7 +40,8 @@ pub(super) fn whole(status: &Status) -> Response<Body> {
     response
 }
 
-/// The response to a call that failed before its stream began. It has no `Content-Length`, so that it is chunked, as in etcd.
+/// The response to a call that failed before its stream began. It has no `Content-Length`, so that it is
+/// chunked, as in etcd.
 pub(super) fn of_stream(status: &Status) -> Response<Body> {
     let line = Ok::<_, Status>(Frame::data(Bytes::from(in_stream(status))));
     super::json(http_status(status.code()), Body::new(StreamBody::new(futures_util::stream::iter([line]))))

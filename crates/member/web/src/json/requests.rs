@@ -33,7 +33,8 @@ where
         Self { body: Some(body), values: Splitter::new(limit), kind, buffer: None }
     }
 
-    /// Makes the stream reserve the memory of its longest value in `buffer`. The stream then fails if there is no room.
+    /// Makes the stream reserve the memory of its longest value in `buffer`. The stream then fails if there
+    /// is no room.
     pub(super) fn within(self, buffer: StreamBuffer) -> Self {
         Self { buffer: Some(buffer), ..self }
     }
@@ -63,7 +64,8 @@ where
                 }
                 Some(Err(error)) => {
                     self.body = None;
-                    // The status keeps the error as its source, by which the metrics distinguish a failed connection from an invalid message.
+                    // The status keeps the error as its source, by which the metrics distinguish a failed
+                    // connection from an invalid message.
                     return Poll::Ready(Some(Err(Status::from_error(Box::new(error)))));
                 }
                 None => {

@@ -10,7 +10,10 @@ use tonic::Status;
 use crate::json::call::{JsonResponses, Piece};
 use crate::json::refusal;
 
-/// An HTTP body with the responses of a call. A stream has a line `{"result": …}` for each response, and a last line `{"error": …}` if it fails. A unary call has only its response. An error in the middle of a response aborts the body, so that no client mistakes a part for the whole. Over HTTP/1.1 each response is one chunk, since some clients parse chunk by chunk.
+/// An HTTP body with the responses of a call. A stream has a line `{"result": …}` for each response, and a
+/// last line `{"error": …}` if it fails. A unary call has only its response. An error in the middle of a
+/// response aborts the body, so that no client mistakes a part for the whole. Over HTTP/1.1 each response is
+/// one chunk, since some clients parse chunk by chunk.
 pub(super) struct Results {
     first: Option<Piece>,
     /// The remaining responses, or None after the last one.

@@ -21,7 +21,8 @@ pub(super) struct Route {
     pub(super) output: Kind,
 }
 
-/// The routes. The first JSON request builds them, because decoding the descriptors would slow down every start.
+/// The routes. The first JSON request builds them, because decoding the descriptors would slow down every
+/// start.
 pub(super) static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::new);
 
 /// All routes, by path.

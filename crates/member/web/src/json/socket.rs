@@ -1,6 +1,7 @@
 //! The API over WebSockets (RFC 6455): web pages have no other way to send a stream of requests.
 //!
-//! As in etcd, a connection is one call of any method. Each message from the client is one JSON request, and each response is one message to the client. The connection closes after the last response.
+//! As in etcd, a connection is one call of any method. Each message from the client is one JSON request, and
+//! each response is one message to the client. The connection closes after the last response.
 
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// How long the client may take to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The subprotocol that precedes a token. Web pages pass the token this way because they can set subprotocols and cookies, but no other header.
+/// The subprotocol that precedes a token. Web pages pass the token this way because they can set subprotocols
+/// and cookies, but no other header.
 const BEARER: &str = "Bearer";
 
 /// Whether a request is for a WebSocket.
@@ -118,7 +120,8 @@ impl WebSocket {
         };
         match futures_util::future::select(reading, std::pin::pin!(responding)).await {
             futures_util::future::Either::Left(((), _)) => {}
-            // The call has ended, but reading continues until the client closes. With unread bytes left, the system would reset the connection, and the last response might be lost.
+            // The call has ended, but reading continues until the client closes. With unread bytes left, the
+            // system would reset the connection, and the last response might be lost.
             futures_util::future::Either::Right(((), reading)) => {
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, reading).await;
             }
@@ -149,7 +152,8 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
     }
 }
 
-/// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the socket.
+/// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the
+/// socket.
 async fn write(mut body: Body, long: &LongFrame, socket: &Duplex) {
     while let Some(frame) = body.frame().await {
         // An error has cut a response short. Its frame must stay incomplete, so no close frame is sent.

@@ -3,7 +3,8 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use tonic::Status;
 
-/// The byte-order mark of UTF-8, which some editors write at the start of a file. No value begins with any of these bytes.
+/// The byte-order mark of UTF-8, which some editors write at the start of a file. No value begins with any of
+/// these bytes.
 const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 
 /// The memory that parsing needs for an object or an array, and for each further field or element.
@@ -13,7 +14,8 @@ const ITEM_BYTES: usize = 128;
 /// The text of a JSON value.
 pub(super) struct Text {
     pub(super) bytes: Bytes,
-    /// An estimate of the memory of the parsed value, without its strings. It can be hundreds of times the length of the text.
+    /// An estimate of the memory of the parsed value, without its strings. It can be hundreds of times the
+    /// length of the text.
     pub(super) parsed: usize,
 }
 

@@ -1,6 +1,6 @@
-//! Converts messages to and from JSON, by protobuf's mapping: 64-bit numbers are strings, bytes are base64, enums are names.
-//! Fields may have their names in `proto/` or the lowerCamel forms. They are written with the names in `proto/`, and left out
-//! if they have their default value.
+//! Converts messages to and from JSON, by protobuf's mapping: 64-bit numbers are strings, bytes are base64,
+//! enums are names. Fields may have their names in `proto/` or the lowerCamel forms. They are written with
+//! the names in `proto/`, and left out if they have their default value.
 
 use hyper::body::Bytes;
 use prost_reflect::prost::Message as _;

@@ -5,9 +5,9 @@ use super::*;
 /// The origin that `--cors` names in the last column.
 const NAMED: &str = "https://app.example:443";
 
-/// The sender, the connection, the API, `Host`, `Origin` and `Sec-Fetch-Site`; then the result by default, with `--cors='*'`, and
-/// with [`NAMED`]. `-` is a missing header. `remote` is a connection without TLS from another machine, and
-/// `login` the same to a cluster with authentication.
+/// The sender, the connection, the API, `Host`, `Origin` and `Sec-Fetch-Site`; then the result by default,
+/// with `--cors='*'`, and with [`NAMED`]. `-` is a missing header. `remote` is a connection without TLS from
+/// another machine, and `login` the same to a cluster with authentication.
 const TABLE: &str = "
     program  loopback v3      any.example:2379       -                            -            ok     ok     ok
     program  cert     v3      any.example:2379       -                            -            ok     ok     ok

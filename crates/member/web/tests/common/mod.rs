@@ -14,7 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::{Channel, Endpoint};
 use web::{Access, Listeners, Settings};
 
-/// Settings with timeouts that a busy machine does not reach. That of requests follows from the election timeout.
+/// Settings with timeouts that a busy machine does not reach. That of requests follows from the election
+/// timeout.
 pub(crate) fn config(directory: &Path) -> Config {
     Config {
         duties: server::ControllerSettings {
@@ -81,8 +82,8 @@ pub(crate) struct Running {
     pub(crate) stop: Box<dyn FnOnce() + Send>,
 }
 
-/// As [`with_config`], with the member itself. Each runtime thread of the member calls `begin` before it serves,
-/// which may spawn tasks there.
+/// As [`with_config`], with the member itself. Each runtime thread of the member calls `begin` before it
+/// serves, which may spawn tasks there.
 pub(crate) fn with_running(
     access: Access,
     json: bool,

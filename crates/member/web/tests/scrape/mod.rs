@@ -14,8 +14,8 @@ struct Sample {
     value: f64,
 }
 
-/// A metric: its type, the labels of its samples without the bounds of buckets, and the sum of its values; for a histogram, the
-/// number of observations.
+/// A metric: its type, the labels of its samples without the bounds of buckets, and the sum of its values;
+/// for a histogram, the number of observations.
 pub(crate) struct Family {
     pub(crate) kind: String,
     pub(crate) labels: Vec<String>,

@@ -1,4 +1,5 @@
-//! A seeded test in which one member fails while a client renews a lease, watches, reads and writes. The members are mocks, so that time can be simulated.
+//! A seeded test in which one member fails while a client renews a lease, watches, reads and writes. The
+//! members are mocks, so that time can be simulated.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -31,7 +32,8 @@ use crate::pool::Pool;
 use crate::watch::Watch;
 use crate::{Client, Inner, Settings};
 
-/// Paused time jumps to the next timer even while a socket is readable, so a timer of this length always runs.
+/// Paused time jumps to the next timer even while a socket is readable, so a timer of this length always
+/// runs.
 const TICK: Duration = Duration::from_millis(20);
 const SECOND: Duration = Duration::from_secs(1);
 

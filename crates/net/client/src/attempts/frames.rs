@@ -1,4 +1,5 @@
-//! Tests which HTTP/2 frames prove that a write was not processed, against servers that send hand-made frames.
+//! Tests which HTTP/2 frames prove that a write was not processed, against servers that send hand-made
+//! frames.
 #![allow(clippy::unwrap_used)]
 
 use std::io;
@@ -29,7 +30,8 @@ fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
     head.into_iter().chain(words.iter().flat_map(|word| word.to_be_bytes())).collect()
 }
 
-/// Responds to the first request on any connection with the frame `first`, and to later requests with nothing. The connection is closed after each request.
+/// Responds to the first request on any connection with the frame `first`, and to later requests with
+/// nothing. The connection is closed after each request.
 async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>) -> io::Result<()> {
     socket.write_all(&frame(SETTINGS, 0, &[])).await?;
     let mut preface = [0; 24];
@@ -81,7 +83,8 @@ async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
     }
 }
 
-/// Responds to each message with the status `NotFound`, and sends its stream ID to `streams`. Makes the client skip all but three stream IDs of the connection.
+/// Responds to each message with the status `NotFound`, and sends its stream ID to `streams`. Makes the
+/// client skip all but three stream IDs of the connection.
 async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -> io::Result<()> {
     let mut preface = [0; 24];
     let mut head = [0; 9];

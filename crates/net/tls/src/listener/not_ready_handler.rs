@@ -26,13 +26,16 @@ use super::{Incoming, Listener, Listening, StdStream};
 use crate::early::{HEAD, Hello, POLL, pause};
 use crate::{Socket, Stream};
 
-/// Marks the request with which Cairn's commands query why a process does not serve. It is the path of an HTTP/1 `GET`, and with TLS also among the offered ALPN protocols. The body of the response is this word, a space, and the reason.
+/// Marks the request with which Cairn's commands query why a process does not serve. It is the path of an
+/// HTTP/1 `GET`, and with TLS also among the offered ALPN protocols. The body of the response is this word, a
+/// space, and the reason.
 pub const INQUIRY: &str = "/cairn-waiting";
 
 /// How long the handler waits before it accepts connections. Most processes serve sooner, and never need it.
 const DELAY: Duration = Duration::from_millis(500);
 
-/// For how long after [`DELAY`] a request for `/health` or `/metrics` still waits for the process, as it does while etcd elects its first leader.
+/// For how long after [`DELAY`] a request for `/health` or `/metrics` still waits for the process, as it does
+/// while etcd elects its first leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The time limit of a request and its response.
@@ -107,7 +110,8 @@ async fn accept_until_closed(
     waiting
 }
 
-/// Holds one connection. Returns it when the handler is closed, unless it has received a response or its client has left.
+/// Holds one connection. Returns it when the handler is closed, unless it has received a response or its
+/// client has left.
 async fn hold(
     incoming: Incoming,
     reason: fn() -> String,
@@ -172,7 +176,8 @@ async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a connection that begins with these bytes is handled now, by the table in the module's documentation.
+/// Whether a connection that begins with these bytes is handled now, by the table in the module's
+/// documentation.
 fn is_due(head: &[u8], is_patient: bool) -> bool {
     if let Some(hello) = Hello::of(head) {
         return hello.offers(INQUIRY) || hello.is_whole && !hello.is_grpc() && !is_patient;

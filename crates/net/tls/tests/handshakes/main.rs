@@ -491,8 +491,8 @@ async fn keys_may_have_three_formats() {
     }
 }
 
-/// Certificates and keys on P-521 by openssl, with each hash, in both versions of TLS and on both sides. The trust rules are the
-/// same for them.
+/// Certificates and keys on P-521 by openssl, with each hash, in both versions of TLS and on both sides. The
+/// trust rules are the same for them.
 #[tokio::test]
 async fn certificates_on_p_521_are_accepted() {
     let certificates = Certificates::new();

@@ -1,5 +1,5 @@
-//! Certificates, keys and lists of openssl and other tools (`tests/data/make`): files that work with etcd work here, and errors
-//! say what to do about others.
+//! Certificates, keys and lists of openssl and other tools (`tests/data/make`): files that work with etcd
+//! work here, and errors say what to do about others.
 
 use super::*;
 

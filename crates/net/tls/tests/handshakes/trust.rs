@@ -36,7 +36,8 @@ fn of(params: CertificateParams, key: KeyPair, by: Option<&Made>) -> Made {
     Made { pem: certificate.pem(), issuer: Issuer::new(params, key) }
 }
 
-/// Connects a client with this chain to a server with these authorities. Returns the client's name, or why it was refused.
+/// Connects a client with this chain to a server with these authorities. Returns the client's name, or why it
+/// was refused.
 async fn judge(trusted: &[&Made], shown: &[&Made]) -> Result<String, String> {
     let certificates = Certificates::new();
     let file = |name: &str, text: String| {

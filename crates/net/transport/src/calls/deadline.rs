@@ -1,6 +1,8 @@
 //! Deadlines of calls, by the header `grpc-timeout`.
 //!
-//! A call fails at its deadline with `DeadlineExceeded`, since its client waits no longer. A write may have entered the Raft log by then, so this status means that its outcome is unknown. The server drops the future of such a call (`http2/streams.rs`), and [`bind`] interrupts a stream of responses.
+//! A call fails at its deadline with `DeadlineExceeded`, since its client waits no longer. A write may have
+//! entered the Raft log by then, so this status means that its outcome is unknown. The server drops the
+//! future of such a call (`http2/streams.rs`), and [`bind`] interrupts a stream of responses.
 
 use std::time::Duration;
 use std::time::Instant;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use tonic::Status;
 
-/// The uncompressed length in the gzip trailer of a message. If the message concatenates several gzip members (RFC 1952), which is rare, this covers only the last one.
+/// The uncompressed length in the gzip trailer of a message. If the message concatenates several gzip members
+/// (RFC 1952), which is rare, this covers only the last one.
 pub fn announced_length(compressed: &[u8]) -> usize {
     compressed.last_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize)
 }

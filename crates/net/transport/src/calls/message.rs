@@ -4,7 +4,8 @@ use http::{HeaderMap, HeaderValue};
 
 const MESSAGE: &str = "grpc-message";
 
-/// Re-encodes `grpc-message` minimally. gRPC requires encoding only for `%` and unprintable bytes. tonic also encodes spaces and other characters, so tools that print raw headers would show `etcdserver:%20mvcc:…`.
+/// Re-encodes `grpc-message` minimally. gRPC requires encoding only for `%` and unprintable bytes. tonic also
+/// encodes spaces and other characters, so tools that print raw headers would show `etcdserver:%20mvcc:…`.
 pub(super) fn write_plain(headers: &mut HeaderMap) {
     if let Some(text) = headers.get_mut(MESSAGE)
         && text.as_bytes().contains(&b'%')

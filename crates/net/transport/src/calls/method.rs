@@ -76,12 +76,14 @@ pub struct Messages {
     pub received: IntCounter,
     /// The messages sent to clients.
     pub sent: IntCounter,
-    /// Failures, by direction and kind of stream. Only failures to receive are counted, as in etcd: a failure to send always means that the client has disconnected.
+    /// Failures, by direction and kind of stream. Only failures to receive are counted, as in etcd: a failure
+    /// to send always means that the client has disconnected.
     pub(super) failures: IntCounterVec,
 }
 
 impl Messages {
-    /// Counts and logs a message that could not be received. `stream` is etcd's name for the kind of stream. Does nothing if the client has canceled the call or disconnected.
+    /// Counts and logs a message that could not be received. `stream` is etcd's name for the kind of stream.
+    /// Does nothing if the client has canceled the call or disconnected.
     pub fn failed_to_receive(&self, stream: &'static str, error: &Status) {
         let is_over = matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded);
         // A status with a source wraps an error of the connection, so the client has disconnected.

@@ -1,4 +1,5 @@
-//! Counts gRPC calls in Prometheus metrics, and logs slow calls. The metrics have the names of the Go gRPC middleware that etcd uses.
+//! Counts gRPC calls in Prometheus metrics, and logs slow calls. The metrics have the names of the Go gRPC
+//! middleware that etcd uses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -23,8 +24,8 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 
 /// Calls by method, and by method and code.
 ///
-/// All counters exist from the start, those of failures too: Prometheus' `increase()` misses the first failure of a counter
-/// that is created by it.
+/// All counters exist from the start, those of failures too: Prometheus' `increase()` misses the first
+/// failure of a counter that is created by it.
 pub struct RpcMetrics {
     methods: HashMap<&'static str, Arc<MethodCounters>>,
     requests: Requests,
@@ -38,7 +39,8 @@ struct Requests {
     all: IntCounterVec,
     /// For clients without a valid version: unary calls and streams.
     unknown: [IntCounter; 2],
-    /// The counters of each known version. Their number is bounded, since each version is a time series and clients may send any.
+    /// The counters of each known version. Their number is bounded, since each version is a time series and
+    /// clients may send any.
     versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
 }
 
@@ -204,7 +206,8 @@ impl Call<'_> {
         self.end(Code::Ok, None);
     }
 
-    /// Counts a call with its response. A unary or refused call is counted now, with the code in its headers. An open stream is counted when its body ends.
+    /// Counts a call with its response. A unary or refused call is counted now, with the code in its headers.
+    /// An open stream is counted when its body ends.
     pub fn finish(mut self, mut response: http::Response<Body>) -> http::Response<Body> {
         write_plain(response.headers_mut());
         let is_open = !response.headers().contains_key(Status::GRPC_STATUS);

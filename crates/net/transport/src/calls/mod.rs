@@ -1,6 +1,8 @@
 //! What members and proxies do alike for each gRPC call: deadlines, metrics, and the log of slow calls.
 //!
-//! [`CallCounters::start`] begins a call. [`Call::finish`] records the result and the duration of a unary call. For a stream, `open_call` records them once its last response has been sent. An [`Observer`] is notified in both cases.
+//! [`CallCounters::start`] begins a call. [`Call::finish`] records the result and the duration of a unary
+//! call. For a stream, `open_call` records them once its last response has been sent. An [`Observer`] is
+//! notified in both cases.
 
 mod cut_short;
 pub mod deadline;

@@ -1,4 +1,5 @@
-//! Wraps the body of a streaming response, so that the call is counted as handled only after its last message.
+//! Wraps the body of a streaming response, so that the call is counted as handled only after its last
+//! message.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ pub(crate) struct OpenCall {
     method: Arc<MethodCounters>,
     began: Instant,
     is_over: bool,
-    /// Counts the sent messages of a server-streaming method. `None` for bidirectional streams, whose services count their own.
+    /// Counts the sent messages of a server-streaming method. `None` for bidirectional streams, whose
+    /// services count their own.
     messages: Option<MessageCounter>,
     observer: Option<Arc<dyn Observer>>,
 }
@@ -90,8 +92,8 @@ impl Drop for OpenCall {
     }
 }
 
-/// Counts the gRPC messages in a body, whatever its frames. Five bytes precede each message: whether it is compressed, and
-/// its length.
+/// Counts the gRPC messages in a body, whatever its frames. Five bytes precede each message: whether it is
+/// compressed, and its length.
 #[derive(Default)]
 struct MessageCounter {
     prefix: [u8; 5],

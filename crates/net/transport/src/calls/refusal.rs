@@ -1,4 +1,5 @@
-//! Errors of the gRPC layer itself, with the codes and texts of Go's library: unknown methods and oversized messages.
+//! Errors of the gRPC layer itself, with the codes and texts of Go's library: unknown methods and oversized
+//! messages.
 
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -12,7 +13,8 @@ pub fn unknown(service: &str, method: &str) -> Status {
     })
 }
 
-/// Translates tonic's error for a message that could not be received. An oversized message gets the code and text of Go's gRPC library, by which clients recognize it. Other errors are unchanged.
+/// Translates tonic's error for a message that could not be received. An oversized message gets the code and
+/// text of Go's gRPC library, by which clients recognize it. Other errors are unchanged.
 pub fn received(status: Status) -> Status {
     too_large(status.code(), status.message()).unwrap_or(status)
 }

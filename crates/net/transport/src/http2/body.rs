@@ -24,7 +24,8 @@ pub struct RequestBody {
 /// The source of the data after `first`.
 enum Rest {
     Nothing,
-    /// An open stream, the bytes that are left of its `content-length`, and the window credit that it has not been granted yet.
+    /// An open stream, the bytes that are left of its `content-length`, and the window credit that it has not
+    /// been granted yet.
     Http2(RecvStream, Option<u64>, Option<Owed>),
     Http1(Box<Incoming>),
 }
@@ -62,7 +63,8 @@ impl RequestBody {
     pub(super) fn http2(mut stream: RecvStream, headers: &HeaderMap, credit: &Arc<Credit>) -> RequestBody {
         let mut next = || match poll_data(&mut stream, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Ok(data))) => data,
-            // Nothing has arrived, or the stream has failed. An error is not lost, since the next poll returns it again.
+            // Nothing has arrived, or the stream has failed. An error is not lost, since the next poll
+            // returns it again.
             _ => Bytes::new(),
         };
         let first = next();

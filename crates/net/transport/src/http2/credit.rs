@@ -1,10 +1,11 @@
 //! Widens the window of single streams.
 //!
-//! **Problem.** A distant client needs a wide window for a long request, but each request that waits for memory fills its
-//! window. h2 has one size for all streams of a connection.
+//! **Problem.** A distant client needs a wide window for a long request, but each request that waits for
+//! memory fills its window. h2 has one size for all streams of a connection.
 //!
-//! **Idea.** h2 gets the wide size, and this layer below it withholds a part of that, the *credit*, from h2's SETTINGS frame. A
-//! stream that is being read gets the credit in a WINDOW_UPDATE. From then on, the client and h2 agree on its window.
+//! **Idea.** h2 gets the wide size, and this layer below it withholds a part of that, the *credit*, from h2's
+//! SETTINGS frame. A stream that is being read gets the credit in a WINDOW_UPDATE. From then on, the client
+//! and h2 agree on its window.
 
 use std::io;
 use std::pin::Pin;
@@ -20,7 +21,8 @@ use crate::frames::{Frames, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE};
 /// The ID of `SETTINGS_INITIAL_WINDOW_SIZE`.
 const INITIAL_WINDOW_SIZE: u8 = 4;
 
-/// A stream gets its credit once this many bytes were read from it. That is more than is read of a request before it waits for memory, and less than the narrowest window.
+/// A stream gets its credit once this many bytes were read from it. That is more than is read of a request
+/// before it waits for memory, and less than the narrowest window.
 const READ_BYTES: usize = 2 * MAX_FRAME_SIZE;
 
 /// The credit of the streams of a connection.

@@ -1,4 +1,5 @@
-//! The heads of requests. A client repeats the same few heads, so equal ones are shared, with all that is derived from them.
+//! The heads of requests. A client repeats the same few heads, so equal ones are shared, with all that is
+//! derived from them.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -61,7 +62,8 @@ impl Heads {
         }
         let is_kept = head_bytes(&parts.uri, &parts.headers) <= MAX_CACHED_BYTES;
         if is_kept {
-            // Copy the URI and the header values, since each may be a slice that keeps a whole read buffer of h2 alive.
+            // Copy the URI and the header values, since each may be a slice that keeps a whole read buffer of
+            // h2 alive.
             parts.uri = parts.uri.path().parse().unwrap_or(parts.uri);
             for value in parts.headers.values_mut() {
                 if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {

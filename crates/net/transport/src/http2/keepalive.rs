@@ -47,7 +47,8 @@ impl Keepalive {
         })
     }
 
-    /// Sends a ping if one is due, and fails if the client has timed out. Call it after the connection has read its socket.
+    /// Sends a ping if one is due, and fails if the client has timed out. Call it after the connection has
+    /// read its socket.
     pub(super) fn poll(&mut self, context: &mut Context<'_>, now: Instant) -> io::Result<()> {
         let reads = self.connection.received();
         if reads != self.reads {

@@ -1,9 +1,10 @@
 //! Serves HTTP/2 with h2.
 //!
-//! **Problem.** A task, a timer and a parsed head for each call cost more than the store does for a short one.
+//! **Problem.** A task, a timer and a parsed head for each call cost more than the store does for a short
+//! one.
 //!
-//! **Idea.** One task serves a connection with all its streams. It accepts all requests that have arrived, polls the calls that
-//! can proceed, and then writes their responses together.
+//! **Idea.** One task serves a connection with all its streams. It accepts all requests that have arrived,
+//! polls the calls that can proceed, and then writes their responses together.
 //!
 //! | module | contents |
 //! |---|---|
@@ -46,20 +47,24 @@ use credit::{Credit, Crediting};
 use keepalive::Keepalive;
 use streams::Streams;
 
-/// The units of work after which a connection yields to the other connections of its thread. Polling a stream is one unit.
+/// The units of work after which a connection yields to the other connections of its thread. Polling a stream
+/// is one unit.
 const WORK_PER_TURN: usize = 256;
 
 /// The units of work that one read and one write of the socket count for.
 const IO_WORK: usize = 32;
 
-/// The most bytes by which the connection's window grows for requests that wait for memory. An HTTP/2 window cannot exceed 2 GiB.
+/// The most bytes by which the connection's window grows for requests that wait for memory. An HTTP/2 window
+/// cannot exceed 2 GiB.
 const MAX_WAITING: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
 
-/// How long a client without open streams has to acknowledge the first GOAWAY. An idle client may not read its socket at all.
+/// How long a client without open streams has to acknowledge the first GOAWAY. An idle client may not read
+/// its socket at all.
 const GOAWAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Serves a connection until it ends. Once `closing` is ready, a first GOAWAY asks the client to send no more requests. A second one
-/// names the last request that is served, so that the client can repeat later ones elsewhere.
+/// Serves a connection until it ends. Once `closing` is ready, a first GOAWAY asks the client to send no more
+/// requests. A second one names the last request that is served, so that the client can repeat later ones
+/// elsewhere.
 pub(crate) async fn serve(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2,
@@ -140,7 +145,8 @@ pub(crate) async fn serve(
         tokio::task::yield_now().await;
     }
     drop(connection);
-    // A client that has sent anything since the GOAWAY, such as window updates, is still reading, so wait for it to close. Waiting for an idle client would only delay the shutdown.
+    // A client that has sent anything since the GOAWAY, such as window updates, is still reading, so wait for
+    // it to close. Waiting for an idle client would only delay the shutdown.
     if received_at_goaway.is_some_and(|received| account.received() > received) {
         tls::close(socket).await;
     }

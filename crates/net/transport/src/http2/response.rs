@@ -1,8 +1,9 @@
 //! Sends a response as the windows allow.
 //!
-//! A long response or a stream reserves its own memory, and is read only as fast as the client reads. A *short* response is in memory as a whole.
-//! If it cannot be sent at once, it counts against the budget for short calls ([`Backlog`]). If that has no room, the connection's
-//! new unary calls are refused before they have any effect. Its streams, such as lease renewals, continue.
+//! A long response or a stream reserves its own memory, and is read only as fast as the client reads. A
+//! *short* response is in memory as a whole. If it cannot be sent at once, it counts against the budget for
+//! short calls ([`Backlog`]). If that has no room, the connection's new unary calls are refused before they
+//! have any effect. Its streams, such as lease renewals, continue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -23,13 +24,15 @@ use tonic::body::Body;
 
 use crate::calls;
 
-/// The most bytes of a connection's short responses that h2 may buffer until the socket has room. Further responses wait in the [`Backlog`].
+/// The most bytes of a connection's short responses that h2 may buffer until the socket has room. Further
+/// responses wait in the [`Backlog`].
 const MAX_BUFFERED: usize = 64 << 10;
 
 /// The memory of a stream with an unsent response, beside that response.
 const STREAM_BYTES: usize = 1 << 10;
 
-/// A body yields to other streams once it has sent both this many frames and [`BYTES_PER_TURN`] bytes, so that even small frames fill a write to the socket.
+/// A body yields to other streams once it has sent both this many frames and [`BYTES_PER_TURN`] bytes, so
+/// that even small frames fill a write to the socket.
 const FRAMES_PER_TURN: usize = 64;
 const BYTES_PER_TURN: usize = 32 << 10;
 
@@ -43,11 +46,13 @@ pub(super) struct Backlog {
     responses: usize,
     /// The number of waiting responses for which the budget had no room.
     excess: usize,
-    /// Whether the client has read from any waiting response since the last tick. The responses share the connection's window, so that counts as progress for all.
+    /// Whether the client has read from any waiting response since the last tick. The responses share the
+    /// connection's window, so that counts as progress for all.
     pub(super) has_moved: bool,
     /// The bytes of the short responses that h2 buffers.
     buffered: Arc<AtomicUsize>,
-    /// The streams that wait until h2 buffers less, in order. A stream is identified by its *slot*, its index in `streams`.
+    /// The streams that wait until h2 buffers less, in order. A stream is identified by its *slot*, its index
+    /// in `streams`.
     turns: VecDeque<usize>,
     /// The slots in `turns`, for finding duplicates.
     waiting: BTreeSet<usize>,
@@ -176,14 +181,16 @@ impl Sender {
         })
     }
 
-    /// Sends more of the response. Ready once the stream has closed, with an error if the client has closed it.
+    /// Sends more of the response. Ready once the stream has closed, with an error if the client has closed
+    /// it.
     pub(super) fn poll(
         &mut self,
         slot: usize,
         backlog: &mut Backlog,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), h2::Error>> {
-        // Check for a reset before polling the body. Otherwise a bidirectional stream would see the reset as an error of its requests, and not as a cancellation.
+        // Check for a reset before polling the body. Otherwise a bidirectional stream would see the reset as
+        // an error of its requests, and not as a cancellation.
         if self.body.is_some() && self.stream.poll_reset(context)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
@@ -234,7 +241,8 @@ impl Sender {
         }
     }
 
-    /// Passes only as much of `data` to h2 as the windows allow, so that the rest can be dropped. Each call begins a frame.
+    /// Passes only as much of `data` to h2 as the windows allow, so that the rest can be dropped. Each call
+    /// begins a frame.
     fn send(
         &mut self,
         slot: usize,
@@ -247,7 +255,8 @@ impl Sender {
         }
         let length = ready!(self.poll_capacity(self.data.len().min(MAX_BUFFERED), context))?;
         backlog.has_moved |= self.unsent.is_some();
-        // Move the whole buffer if it fits: after a split, the empty remainder would keep the data and their reservation alive.
+        // Move the whole buffer if it fits: after a split, the empty remainder would keep the data and their
+        // reservation alive.
         let mut part = if length == self.data.len() {
             std::mem::take(&mut self.data)
         } else {
@@ -260,7 +269,8 @@ impl Sender {
         Poll::Ready(self.stream.send_data(part, false))
     }
 
-    /// Counts a second of waiting. Returns whether the response must be canceled because the client does not read. `traffic` handles a socket that is blocked as a whole.
+    /// Counts a second of waiting. Returns whether the response must be canceled because the client does not
+    /// read. `traffic` handles a socket that is blocked as a whole.
     pub(super) fn tick(&mut self, backlog: &Backlog) -> bool {
         let (Some(unsent), Some(budget)) = (&mut self.unsent, &backlog.budget) else { return false };
         let connection = &backlog.client.connection;
@@ -282,7 +292,8 @@ impl Sender {
     }
 }
 
-/// Adapts the response to a request that is not a gRPC call: adds the headers that hyper adds over HTTP/1.1, removes those that HTTP/2 forbids, and drops the body for a HEAD request.
+/// Adapts the response to a request that is not a gRPC call: adds the headers that hyper adds over HTTP/1.1,
+/// removes those that HTTP/2 forbids, and drops the body for a HEAD request.
 pub(super) fn page(mut response: Response<Body>, is_head: bool) -> Response<Body> {
     if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
         response.headers_mut().entry(DATE).or_insert(date);

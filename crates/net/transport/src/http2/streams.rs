@@ -1,6 +1,8 @@
 //! Runs the requests of a connection inside its task.
 //!
-//! Each stream occupies a *slot* of a vector, which has its waker. The future of a gRPC call lives in a *cell*, a heap allocation that the next call reuses. One timer serves all deadlines: it is set for the earliest, and usually finds that this call has completed long ago.
+//! Each stream occupies a *slot* of a vector, which has its waker. The future of a gRPC call lives in a
+//! *cell*, a heap allocation that the next call reuses. One timer serves all deadlines: it is set for the
+//! earliest, and usually finds that this call has completed long ago.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,7 +27,8 @@ use super::wakers::{SlotWaker, Woken};
 use crate::calls::{self, deadline};
 use crate::handler::{self, Client, GrpcRequest, Protocols, Reply, RequestHandler};
 
-/// The interval at which unsent responses are checked and spare memory is freed, while there is any of either.
+/// The interval at which unsent responses are checked and spare memory is freed, while there is any of
+/// either.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The free slots that an idle connection keeps.
@@ -69,7 +72,8 @@ struct Stream<F> {
 }
 
 enum Phase<F> {
-    /// A gRPC call that has no response yet, with its deadline. Once a stream of responses has begun, its body enforces the deadline.
+    /// A gRPC call that has no response yet, with its deadline. Once a stream of responses has begun, its
+    /// body enforces the deadline.
     Call(Cell<F>, Option<Instant>),
     /// Any other request that has no response yet.
     Page(BoxFuture<'static, Response<Body>>),
@@ -97,7 +101,8 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         }
     }
 
-    /// Polls about `limit` of the streams that can proceed, and starts all `requests`. Returns how many were polled.
+    /// Polls about `limit` of the streams that can proceed, and starts all `requests`. Returns how many were
+    /// polled.
     pub(super) fn run(
         &mut self,
         requests: &mut VecDeque<Accepted>,
@@ -106,7 +111,8 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) -> usize {
         self.woken.take(&mut self.ready);
-        // Streams that have waited for room in h2's buffer go first, so that other streams cannot starve them.
+        // Streams that have waited for room in h2's buffer go first, so that other streams cannot starve
+        // them.
         let mut polled = 0;
         while polled < limit
             && let Some(slot) = self.backlog.next_turn()

@@ -29,8 +29,8 @@ const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// The bytes for short calls in the budget, which is short of memory.
 const CALL_BYTES: usize = 2 << 20;
 
-/// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes, `/upload` reads a
-/// long request once there is memory for it, and others never end.
+/// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes,
+/// `/upload` reads a long request once there is memory for it, and others never end.
 #[derive(Clone)]
 struct Handler(Budget);
 
@@ -91,7 +91,8 @@ fn start_until(
     tokio::spawn(serve(socket, settings, Handler(budget.clone()), client, Protocols::All, closing))
 }
 
-/// A client whose streams have this window, and its connection, which reads the socket only while it is polled.
+/// A client whose streams have this window, and its connection, which reads the socket only while it is
+/// polled.
 async fn connect(budget: &Budget, window: u32) -> (SendRequest<Bytes>, impl Future<Output = ()> + use<>) {
     let (near, far) = tokio::io::duplex(64 << 10);
     start(far, budget, Http2::default());
@@ -203,7 +204,8 @@ async fn any_frame_counts_as_a_response_to_the_keep_alive() {
     assert_eq!(silent_since.elapsed().as_secs(), 3 + 10);
 }
 
-/// If a frame arrives at a closed socket, the system resets the connection, and drops what it has not yet delivered.
+/// If a frame arrives at a closed socket, the system resets the connection, and drops what it has not yet
+/// delivered.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_server_lets_a_client_that_reads_close_first() {
     // Whether the client reads, whether it closes, and how long the server stays after its last byte.

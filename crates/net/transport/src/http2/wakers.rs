@@ -1,4 +1,5 @@
-//! Wakes single streams of a connection, so that its task polls only the streams that can proceed. A stream is identified by its *slot*, its index in the connection's table of streams.
+//! Wakes single streams of a connection, so that its task polls only the streams that can proceed. A stream
+//! is identified by its *slot*, its index in the connection's table of streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ impl Woken {
         ready.append(&mut lists.slots);
     }
 
-    /// Registers `task` to be woken with the next slot. Returns false if a slot is woken already, so that the task must not sleep.
+    /// Registers `task` to be woken with the next slot. Returns false if a slot is woken already, so that the
+    /// task must not sleep.
     pub(super) fn sleep(&self, task: &Waker) -> bool {
         let mut lists = self.0.lock();
         lists.task = lists.slots.is_empty().then(|| task.clone());

@@ -1,8 +1,12 @@
 //! What a cluster remembers about its backups: where they are, and how they are protected.
 //!
-//! The record is replicated state, so new leaders, replicas, snapshots and restored clusters have it too. Each member records its own flags when it starts. A consistency check that finds a diverged member records that. The leader records the location and the policy. The crate `backup` has the rules that use the record.
+//! The record is replicated state, so new leaders, replicas, snapshots and restored clusters have it too.
+//! Each member records its own flags when it starts. A consistency check that finds a diverged member records
+//! that. The leader records the location and the policy. The crate `backup` has the rules that use the
+//! record.
 //!
-//! Members of etcd and of release 0.8.0 skip these entries. So the record is not compared between members, and the leader proposes the location and the policy again before each full backup.
+//! Members of etcd and of release 0.8.0 skip these entries. So the record is not compared between members,
+//! and the leader proposes the location and the policy again before each full backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,22 +27,25 @@ const ROW: &[u8] = b"cairnBackups";
 pub struct Record {
     /// Where the last leader has written backups.
     pub location: Option<Location>,
-    /// True if the leader that recorded `location` belonged to the cluster from which this one was restored or promoted, which may run on other machines.
+    /// True if the leader that recorded `location` belonged to the cluster from which this one was restored
+    /// or promoted, which may run on other machines.
     pub is_location_inherited: bool,
     /// How the last leader has protected the backups.
     pub policy: Policy,
     /// The flags of each member at its last start with `--backup-url`, by its ID.
     pub members: BTreeMap<u64, Flags>,
-    /// Set if this cluster began as a copy of another one, by `replica promote --copy`. It is the location of that cluster, or the
-    /// default value if that cluster had recorded none.
+    /// Set if this cluster began as a copy of another one, by `replica promote --copy`. It is the location of
+    /// that cluster, or the default value if that cluster had recorded none.
     pub copied_from: Option<Location>,
     /// The IDs of the members whose data has ever been found to differ from the majority's.
     pub differing: BTreeSet<u64>,
-    /// The Raft index from which full backups are trusted. An earlier one may have been written by a member in `differing`.
+    /// The Raft index from which full backups are trusted. An earlier one may have been written by a member
+    /// in `differing`.
     pub trusted_from: u64,
 }
 
-/// A directory or a bucket to which the cluster writes backups. The cluster recognizes it by a marker that it has created there.
+/// A directory or a bucket to which the cluster writes backups. The cluster recognizes it by a marker that it
+/// has created there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Location {
@@ -156,7 +163,8 @@ impl Record {
         self.differing.retain(|member| !removed.contains(member));
     }
 
-    /// The record that a new cluster inherits from this one. Member IDs and log indexes are dropped, since they mean nothing in the new cluster.
+    /// The record that a new cluster inherits from this one. Member IDs and log indexes are dropped, since
+    /// they mean nothing in the new cluster.
     fn inherited(self) -> Record {
         let Record { location, policy, copied_from, .. } = self;
         Record {
@@ -168,8 +176,8 @@ impl Record {
         }
     }
 
-    /// The record of a cluster that is restored from this state. `newest` is the policy of the newest backups, which may be stricter
-    /// than that of an earlier state.
+    /// The record of a cluster that is restored from this state. `newest` is the policy of the newest
+    /// backups, which may be stricter than that of an earlier state.
     pub(crate) fn restored(self, newest: &Policy) -> Record {
         let policy = Policy {
             is_encrypted: self.policy.is_encrypted || newest.is_encrypted,
@@ -178,7 +186,8 @@ impl Record {
         Record { policy, ..self.inherited() }
     }
 
-    /// The record of a promoted replica. With `is_copy`, the source cluster keeps running, so the new cluster inherits the policy but not the location.
+    /// The record of a promoted replica. With `is_copy`, the source cluster keeps running, so the new cluster
+    /// inherits the policy but not the location.
     #[must_use]
     pub fn promoted(self, is_copy: bool) -> Record {
         if !is_copy {

@@ -1,8 +1,13 @@
 //! The incarnation of a cluster, and the fence of a promotion.
 //!
-//! A cluster ID is derived from flags, so a restored, forced or recreated cluster has the ID of the source cluster but a different log. The *incarnation* is a random number in the replicated state that distinguishes them. A cluster gets an incarnation when its first replica connects. A restore and a conversion from etcd drop it, and `--force-new-cluster` and a promotion replace it.
+//! A cluster ID is derived from flags, so a restored, forced or recreated cluster has the ID of the source
+//! cluster but a different log. The *incarnation* is a random number in the replicated state that
+//! distinguishes them. A cluster gets an incarnation when its first replica connects. A restore and a
+//! conversion from etcd drop it, and `--force-new-cluster` and a promotion replace it.
 //!
-//! A *planned promotion* first raises a fence in the source cluster, which stops its writes. It then either lifts the fence again, or *hands over* to the replica, which is final. A *failover* is a promotion while the source cluster is unreachable.
+//! A *planned promotion* first raises a fence in the source cluster, which stops its writes. It then either
+//! lifts the fence again, or *hands over* to the replica, which is final. A *failover* is a promotion while
+//! the source cluster is unreachable.
 //!
 //! ```text
 //!             Raise                    HandOver
@@ -11,12 +16,16 @@
 //!              Lift
 //! ```
 //!
-//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new incarnation. The log orders that entry against every `Lift` and against the entries of other replicas, so at most one side accepts writes. Each change carries the number of its fence, so a delayed change has no effect on a later fence.
+//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new
+//! incarnation. The log orders that entry against every `Lift` and against the entries of other replicas, so
+//! at most one side accepts writes. Each change carries the number of its fence, so a delayed change has no
+//! effect on a later fence.
 //!
-//! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the first state of the
-//! next incarnation from its own data and a small [`Succession`].
+//! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the
+//! first state of the next incarnation from its own data and a small [`Succession`].
 //!
-//! After a failover, the members raise the fence themselves once they reach the promoted replica. No handover follows it.
+//! After a failover, the members raise the fence themselves once they reach the promoted replica. No handover
+//! follows it.
 
 use api::cairnpb::{ChangeFence, FenceAction};
 use backend::{Table, TableOp};
@@ -44,18 +53,22 @@ pub struct Lineage {
     pub fence_number: u64,
     /// Set while writes are refused.
     pub fence: Option<Fence>,
-    /// How this incarnation began, if it began with a planned promotion. The early release built from commit 5b93d97e does not store this field.
+    /// How this incarnation began, if it began with a planned promotion. The early release built from commit
+    /// 5b93d97e does not store this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
-    /// The incarnations of the promoted replicas whose failover has raised a fence here. Release 0.7.0 does not store this field, so no command's effect may depend on it.
+    /// The incarnations of the promoted replicas whose failover has raised a fence here. Release 0.7.0 does
+    /// not store this field, so no command's effect may depend on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failovers: Vec<u64>,
-    /// The earlier incarnations of this cluster that forced starts have replaced. A failover away from one of them also applies to this incarnation. Release 0.7.0 does not store this field.
+    /// The earlier incarnations of this cluster that forced starts have replaced. A failover away from one of
+    /// them also applies to this incarnation. Release 0.7.0 does not store this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forced_from: Vec<u64>,
 }
 
-/// The difference between the last state of an incarnation that has handed over, and the first state of its successor.
+/// The difference between the last state of an incarnation that has handed over, and the first state of its
+/// successor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Succession {
     /// The incarnation that has handed over.
@@ -73,7 +86,8 @@ pub struct Succession {
 }
 
 impl Succession {
-    /// Whether a state with this lineage is the predecessor at its final fence, and so has all of the predecessor's data.
+    /// Whether a state with this lineage is the predecessor at its final fence, and so has all of the
+    /// predecessor's data.
     pub fn fits(&self, lineage: &Lineage) -> bool {
         (lineage.incarnation, lineage.fence_number) == (self.predecessor, self.fence_number)
             && lineage.fence.is_some()
@@ -108,13 +122,15 @@ impl Lineage {
         self.fence.as_ref().is_some_and(|fence| fence.successor.is_some() || fence.is_failover)
     }
 
-    /// Sets the incarnation, if the current one is `replaces`. Returns false if it is not, and the command has no effect.
+    /// Sets the incarnation, if the current one is `replaces`. Returns false if it is not, and the command
+    /// has no effect.
     pub(crate) fn set_incarnation(&mut self, incarnation: u64, replaces: u64) -> bool {
         let is_meant = self.incarnation == replaces;
         if is_meant {
             let Lineage { fence_number, fence, failovers, mut forced_from, .. } = std::mem::take(self);
             forced_from.extend((replaces != 0).then_some(replaces));
-            // The list is bounded, because a member whose `--force-new-cluster` stays set gets a new incarnation at every start.
+            // The list is bounded, because a member whose `--force-new-cluster` stays set gets a new
+            // incarnation at every start.
             forced_from.drain(..forced_from.len().saturating_sub(MAX_FORCED));
             *self =
                 Lineage { incarnation, fence_number, fence, failovers, forced_from, ..Lineage::default() };
@@ -135,7 +151,8 @@ impl Lineage {
                 self.fence =
                     Some(Fence { replica, name, successor: None, peer_urls: Vec::new(), is_failover });
             }
-            // A failover finds a fence already raised, by an unfinished planned promotion or by another member that learned of the failover first.
+            // A failover finds a fence already raised, by an unfinished planned promotion or by another
+            // member that learned of the failover first.
             (Ok(FenceAction::Raise), Some(fence)) if command.failover != 0 => {
                 (fence.name, fence.is_failover) = (command.name.clone(), true);
             }
@@ -156,7 +173,8 @@ impl Lineage {
     }
 }
 
-/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not write that row, so the running sum ignores it.
+/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not write that
+/// row, so the running sum ignores it.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key == ROW
 }
@@ -182,7 +200,8 @@ mod tests {
         }
     }
 
-    /// Two replicas, a clone of the first, and an operator who reverts. Their entries may be late, repeated or lost.
+    /// Two replicas, a clone of the first, and an operator who reverts. Their entries may be late, repeated
+    /// or lost.
     #[test]
     fn no_order_of_entries_leaves_two_writable_sides() {
         use FenceAction::{HandOver, Lift, Raise};

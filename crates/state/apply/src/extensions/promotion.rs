@@ -1,5 +1,5 @@
-//! Begins the next incarnation of a cluster: at the promoted replica, at the processes that follow it with their own data, and at a
-//! forced member.
+//! Begins the next incarnation of a cluster: at the promoted replica, at the processes that follow it with
+//! their own data, and at a forced member.
 
 use std::time::Duration;
 
@@ -20,7 +20,9 @@ use crate::run::lease_row;
 use crate::snapshot::Installed;
 use crate::state_sum::StateSum;
 
-/// How far the new incarnation's Raft index is ahead of the source's; [`TERM_GAP`] is the same for the term. The fenced source still appends entries for elections and logins, and its other replicas can switch to the new cluster only if that is ahead of them.
+/// How far the new incarnation's Raft index is ahead of the source's; [`TERM_GAP`] is the same for the term.
+/// The fenced source still appends entries for elections and logins, and its other replicas can switch to the
+/// new cluster only if that is ahead of them.
 const INDEX_GAP: u64 = 1_000_000_000;
 const TERM_GAP: u64 = 1_000;
 
@@ -33,7 +35,10 @@ impl Succession {
 }
 
 impl Machine {
-    /// Begins `incarnation` with `member` as its only member, durably and in one transaction. Every lease gets its full TTL again. Unless the source cluster has handed over to this incarnation, the revision is raised by `bump`, and clients see all earlier revisions as compacted. Open the machine again to use it.
+    /// Begins `incarnation` with `member` as its only member, durably and in one transaction. Every lease
+    /// gets its full TTL again. Unless the source cluster has handed over to this incarnation, the revision
+    /// is raised by `bump`, and clients see all earlier revisions as compacted. Open the machine again to use
+    /// it.
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
@@ -41,7 +46,8 @@ impl Machine {
         self.promote_as(member, incarnation, bump, false)
     }
 
-    /// Like [`Machine::promote`], for a copy whose source cluster keeps running. The copy will not write to the source's backup location.
+    /// Like [`Machine::promote`], for a copy whose source cluster keeps running. The copy will not write to
+    /// the source's backup location.
     ///
     /// # Errors
     /// Those of [`Machine::promote`].
@@ -80,8 +86,8 @@ impl Machine {
         )
     }
 
-    /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably and in one transaction.
-    /// Open the machine again to use it.
+    /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably
+    /// and in one transaction. Open the machine again to use it.
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
@@ -96,7 +102,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Raises the revision by `bump`, by inserting a row without a key at the new revision. Returns the table changes that make the earlier revisions compacted for clients.
+    /// Raises the revision by `bump`, by inserting a row without a key at the new revision. Returns the table
+    /// changes that make the earlier revisions compacted for clients.
     fn skip_revisions(&self, bump: u64) -> Result<Vec<TableOp>, Failure> {
         let last = self.writer.current_revision();
         let raised = last.checked_add_unsigned(bump);
@@ -105,7 +112,8 @@ impl Machine {
         Ok(self.cluster.tenancy.clone().skip_revisions(self.store.compact_revision(), last, revision))
     }
 
-    /// Turns this fenced state into the first state of its successor incarnation, durably and in one transaction.
+    /// Turns this fenced state into the first state of its successor incarnation, durably and in one
+    /// transaction.
     ///
     /// # Errors
     /// The disk failed, and the process must stop.
@@ -121,7 +129,8 @@ impl Machine {
         Ok(Installed { revision: self.writer.current_revision() })
     }
 
-    /// Writes the first state of the new incarnation to the disk, and leaves the machine's memory stale. `bump` is `None` after a handover, when the revisions continue.
+    /// Writes the first state of the new incarnation to the disk, and leaves the machine's memory stale.
+    /// `bump` is `None` after a handover, when the revisions continue.
     fn begin_incarnation(
         &mut self,
         succession: &Succession,
@@ -148,7 +157,8 @@ impl Machine {
             lineage.row(),
             old.backups.clone().promoted(is_copy).row(),
         ]);
-        // The members that raised the alarms are gone and cannot clear them, so they are deleted. CORRUPT stays unless the promotion was planned, since only a planned promotion has verified the data.
+        // The members that raised the alarms are gone and cannot clear them, so they are deleted. CORRUPT
+        // stays unless the promotion was planned, since only a planned promotion has verified the data.
         let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);
         ops.extend(alarms.map(|alarm| TableOp::delete(Table::Alarm, alarm.encode_to_vec())));

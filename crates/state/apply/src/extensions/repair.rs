@@ -1,6 +1,10 @@
 //! Repairs: members that the cluster has removed in order to add them again without their damaged data.
 //!
-//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value of the removed member's row. etcd ignores both the context and that value, so it applies the same change and writes a row with the same key. For that reason a repair never decides how an entry is applied; only the leader reads it, to decide what it proposes next. The member returns under a new ID, as the *successor*. The progress of a repair follows from the member list:
+//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value
+//! of the removed member's row. etcd ignores both the context and that value, so it applies the same change
+//! and writes a row with the same key. For that reason a repair never decides how an entry is applied; only
+//! the leader reads it, to decide what it proposes next. The member returns under a new ID, as the
+//! *successor*. The progress of a repair follows from the member list:
 //!
 //! | the successor is | the repair |
 //! |---|---|
@@ -15,7 +19,8 @@ use crate::cluster::Cluster;
 use crate::machine::Machine;
 use crate::member::Member;
 
-/// The alarm type for a damaged member whose repair cannot proceed. Unlike etcd's alarms, it does not make the cluster refuse requests.
+/// The alarm type for a damaged member whose repair cannot proceed. Unlike etcd's alarms, it does not make
+/// the cluster refuse requests.
 pub const REPAIR_BLOCKED: i32 = 100;
 
 /// How a member that was removed for a repair is to be added again.
@@ -67,8 +72,9 @@ impl Cluster {
 }
 
 impl Machine {
-    /// Allows the id of a member that a repair has removed to be added again, for `--force-new-cluster`. The change becomes
-    /// durable with the next entry that is applied. Returns false if no repair has removed the member.
+    /// Allows the id of a member that a repair has removed to be added again, for `--force-new-cluster`. The
+    /// change becomes durable with the next entry that is applied. Returns false if no repair has removed the
+    /// member.
     pub fn cancel_repair(&mut self, id: u64) -> bool {
         if self.cluster.repairs.remove(&id).is_none() {
             return false;

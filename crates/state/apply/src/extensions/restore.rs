@@ -1,8 +1,12 @@
 //! Restores a backup as the first state of a new cluster.
 //!
-//! Keys, leases, alarms, users and versions stay. The old members are removed, and the new ones are in the state from the start. Their logs begin with the entry after the state's index, as after a snapshot.
+//! Keys, leases, alarms, users and versions stay. The old members are removed, and the new ones are in the
+//! state from the start. Their logs begin with the entry after the state's index, as after a snapshot.
 //!
-//! The caller builds the store next to the data directory, opens it as a start would, and renames it into place last. The state gets the same index and term as in etcd's restore, so that members restored by etcd and by Cairn agree. Raising the revision (a *bump*) writes a row without a key, as etcd does; only `HashKV` counts that row.
+//! The caller builds the store next to the data directory, opens it as a start would, and renames it into
+//! place last. The state gets the same index and term as in etcd's restore, so that members restored by etcd
+//! and by Cairn agree. Raising the revision (a *bump*) writes a row without a key, as etcd does; only
+//! `HashKV` counts that row.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
@@ -30,8 +34,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Opens the restored state for reading. With `rows`, the index from before the restore, no second index is built, and leases
-    /// do not list their keys.
+    /// Opens the restored state for reading. With `rows`, the index from before the restore, no second index
+    /// is built, and leases do not list their keys.
     ///
     /// # Errors
     /// Those of [`Machine::open`].
@@ -45,7 +49,9 @@ impl Restored {
 /// Writes the state in `body`, an etcd backend file, durably to `backend`, which must be new, as the first
 /// state of a cluster of `members`. All members must restore the same file.
 ///
-/// `bump` raises the revision by this amount and compacts everything before. So clients that have seen later revisions than the backup's do not see different data at the same revisions, and their watches are canceled. A cluster that keeps history compacts only for its clients.
+/// `bump` raises the revision by this amount and compacts everything before. So clients that have seen later
+/// revisions than the backup's do not see different data at the same revisions, and their watches are
+/// canceled. A cluster that keeps history compacts only for its clients.
 ///
 /// # Errors
 /// The body is damaged or of a cluster with a later version, the disk failed, or the revision would be too
@@ -59,7 +65,8 @@ pub fn restore(
     restore_received(backend, backend.receive_anew(body)?, members, bump, &Policy::default())
 }
 
-/// As [`restore`], for a state that is on disk already and has no Raft index yet. `policy` is that of the newest backups at the location from which the state was read.
+/// As [`restore`], for a state that is on disk already and has no Raft index yet. `policy` is that of the
+/// newest backups at the location from which the state was read.
 ///
 /// # Errors
 /// Those of [`restore`].
@@ -105,7 +112,8 @@ pub fn restore_received(
     Ok(Restored { meta: SnapshotMeta { conf_state, index, term }, bumped_to })
 }
 
-/// Computes the bumped revision. As in etcd it is `newest + bump`, unless that is not above the compacted revision; then it is `compacted + bump`.
+/// Computes the bumped revision. As in etcd it is `newest + bump`, unless that is not above the compacted
+/// revision; then it is `compacted + bump`.
 fn raised(newest: i64, compacted: i64, bump: u64) -> Result<i64, Failure> {
     let by = i64::try_from(bump).ok();
     let above = |revision: i64| by.and_then(|by| revision.checked_add(by));

@@ -1,6 +1,10 @@
 //! Tenants and compaction floors: what `cairn tenant` and `--keep-history` keep in the replicated state.
 //!
-//! A *floor* is the revision to which a client sees history compacted. While history is kept, `Compact` only raises its caller's floor. The user of a tenant has a floor of its own, and all other clients share one. The *real* compaction, which removes the versions, is etcd's command. It follows when the history has expired ([`Tenancy::expired`]), or earlier as a *cut* if space runs short ([`Tenancy::next_cut`]). The picture has a tenant named `shop`:
+//! A *floor* is the revision to which a client sees history compacted. While history is kept, `Compact` only
+//! raises its caller's floor. The user of a tenant has a floor of its own, and all other clients share one.
+//! The *real* compaction, which removes the versions, is etcd's command. It follows when the history has
+//! expired ([`Tenancy::expired`]), or earlier as a *cut* if space runs short ([`Tenancy::next_cut`]). The
+//! picture has a tenant named `shop`:
 //!
 //! ```text
 //!   real compaction      floor of shop    shared floor      current revision
@@ -10,9 +14,9 @@
 //!
 //! Invariants:
 //! - A floor never falls, whatever happens to its tenant.
-//! - Nothing here changes what another entry does. Floors and quotas are enforced before the log (`service/floors.rs`, `service/tenants.rs`), and
-//!   [`StateChange`] is an empty checkpoint of leases to etcd. So etcd can read every log, snapshot and
-//!   backup, and its keys cannot diverge.
+//! - Nothing here changes what another entry does. Floors and quotas are enforced before the log
+//!   (`service/floors.rs`, `service/tenants.rs`), and [`StateChange`] is an empty checkpoint of leases to
+//!   etcd. So etcd can read every log, snapshot and backup, and its keys cannot diverge.
 
 mod overlaps;
 mod tenants;
@@ -37,7 +41,8 @@ pub use self::tenants::{InvalidTenant, Tenant, Tenants};
 use crate::rejection::{Failure, Rejection};
 use crate::tables::{Tables, damage};
 
-/// The key prefix of this module's rows in the table `cluster`. There is one row for the kept history, one for each tenant by name, and one for each floor by user.
+/// The key prefix of this module's rows in the table `cluster`. There is one row for the kept history, one
+/// for each tenant by name, and one for each floor by user.
 const ROWS: &[u8] = b"cairnTenancy/";
 const HISTORY: &[u8] = b"history";
 const TENANT: &[u8] = b"tenant/";
@@ -46,7 +51,8 @@ const FLOOR: &[u8] = b"floor/";
 /// The user under which the floor of all clients without a tenant is stored.
 const SHARED: &str = "";
 
-/// The longest time for which the low floor of a client that never compacts can delay a real compaction that other clients have requested.
+/// The longest time for which the low floor of a client that never compacts can delay a real compaction that
+/// other clients have requested.
 pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -60,7 +66,8 @@ struct KeptHistory {
     gaps: Vec<Gap>,
 }
 
-/// The revisions strictly between `from` and `to`, which a restore or a failover has skipped when it raised the revision.
+/// The revisions strictly between `from` and `to`, which a restore or a failover has skipped when it raised
+/// the revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Gap {
     #[prost(int64, tag = "1")]
@@ -70,7 +77,8 @@ struct Gap {
 }
 
 impl KeptHistory {
-    /// The revision that lies one eighth of the way from `compacted` to `current`, not counting skipped revisions.
+    /// The revision that lies one eighth of the way from `compacted` to `current`, not counting skipped
+    /// revisions.
     fn first_eighth(&self, compacted: i64, current: i64) -> i64 {
         let length = |gap: &Gap| (gap.to - gap.from.max(compacted)).max(0);
         let skipped: i64 = self.gaps.iter().map(length).sum();
@@ -104,7 +112,8 @@ impl Tenancy {
         &self.tenants
     }
 
-    /// Whether history is kept or a tenant exists. Either implies that all members support these features, since that is checked before they are enabled.
+    /// Whether history is kept or a tenant exists. Either implies that all members support these features,
+    /// since that is checked before they are enabled.
     pub fn is_on(&self) -> bool {
         self.history.seconds > 0 || !self.tenants.is_empty()
     }
@@ -124,7 +133,8 @@ impl Tenancy {
         self.stored_floor(user).max(store.compact_revision())
     }
 
-    /// The floor of a user without regard to the real compaction; -1 for none. A user without a tenant gets the shared floor, unless its own former floor is higher.
+    /// The floor of a user without regard to the real compaction; -1 for none. A user without a tenant gets
+    /// the shared floor, unless its own former floor is higher.
     fn stored_floor(&self, user: &str) -> i64 {
         let of = |user| self.floors.get(user).copied().unwrap_or(-1);
         if self.tenants.of_user(user).is_some() { of(user) } else { of(user).max(of(SHARED)) }
@@ -135,9 +145,12 @@ impl Tenancy {
         self.floors.values().copied().max().unwrap_or(-1)
     }
 
-    /// The revision to which the real compaction may advance. History expires when it is older than `--keep-history`, and is either below all floors, or below some floor and older than [`FLOOR_HOLD`]. `revision_ago` maps an age to the revision that was current at that time, if that is known.
+    /// The revision to which the real compaction may advance. History expires when it is older than
+    /// `--keep-history`, and is either below all floors, or below some floor and older than [`FLOOR_HOLD`].
+    /// `revision_ago` maps an age to the revision that was current at that time, if that is known.
     ///
-    /// `has_retention` means that automatic compaction raises the shared floor. No tenant's compaction passes that floor then.
+    /// `has_retention` means that automatic compaction raises the shared floor. No tenant's compaction passes
+    /// that floor then.
     pub fn expired(&self, has_retention: bool, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
         let ago = |time: Duration| if time.is_zero() { i64::MAX } else { revision_ago(time).unwrap_or(-1) };
         let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
@@ -148,7 +161,8 @@ impl Tenancy {
         unused.min(retained).min(ago(self.keep_history()))
     }
 
-    /// The two commands of a cut: one records the reason, and one compacts. A cut removes the oldest eighth of the history, but does not pass the highest floor. `None` if no history below that floor is left.
+    /// The two commands of a cut: one records the reason, and one compacts. A cut removes the oldest eighth
+    /// of the history, but does not pass the highest floor. `None` if no history below that floor is left.
     pub fn next_cut(&self, store: &Store, reason: &str) -> Option<(StateChange, CompactionRequest)> {
         let compacted = store.compact_revision();
         let eighth = self.history.first_eighth(compacted, store.current_revision());
@@ -166,18 +180,21 @@ impl Tenancy {
         Some(&cut.reason)
     }
 
-    /// The command that raises the floor of `user` in place of a compaction. `None` if compactions are not deferred, so the real compaction is to be proposed.
+    /// The command that raises the floor of `user` in place of a compaction. `None` if compactions are not
+    /// deferred, so the real compaction is to be proposed.
     pub fn raise_floor(&self, user: &str, revision: i64) -> Option<StateChange> {
         let user = if self.tenants.of_user(user).is_some() { user } else { SHARED }.to_owned();
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
     }
 
-    /// Whether a restore, a forced start or a promotion has skipped a revision. The lost cluster may have used it for another state.
+    /// Whether a restore, a forced start or a promotion has skipped a revision. The lost cluster may have
+    /// used it for another state.
     pub fn is_skipped(&self, revision: i64) -> bool {
         self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
     }
 
-    /// Returns the table changes that make clients see all earlier revisions as compacted, when the revision jumps from `from` to `to`. If history is kept, only the floors rise, and the history stays.
+    /// Returns the table changes that make clients see all earlier revisions as compacted, when the revision
+    /// jumps from `from` to `to`. If history is kept, only the floors rise, and the history stays.
     pub(crate) fn skip_revisions(mut self, compacted: i64, from: i64, to: i64) -> Vec<TableOp> {
         if self.history.seconds == 0 {
             return vec![mvcc::compacted_to(to)];
@@ -276,7 +293,8 @@ fn row(kind: &[u8], name: &str, value: Option<Vec<u8>>) -> TableOp {
     }
 }
 
-/// Whether `op` writes the tenancy. Members that run etcd do not write these rows, so the running sum ignores them.
+/// Whether `op` writes the tenancy. Members that run etcd do not write these rows, so the running sum ignores
+/// them.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key.starts_with(ROWS)
 }

@@ -1,6 +1,8 @@
 //! The credentials of a container's role, from the endpoint in `AWS_CONTAINER_CREDENTIALS_FULL_URI`.
 //!
-//! `object_store` uses that endpoint only together with a token file, and otherwise signs with the machine's role. It also panics if that file ends with a line break. So this module replaces its provider. As in the AWS SDKs, the token is optional, and the token file takes precedence over the token variable.
+//! `object_store` uses that endpoint only together with a token file, and otherwise signs with the machine's
+//! role. It also panics if that file ends with a line break. So this module replaces its provider. As in the
+//! AWS SDKs, the token is optional, and the token file takes precedence over the token variable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -128,7 +130,8 @@ impl CredentialProvider for Container {
         let mut last = self.last.lock().await;
         let issued = match last.clone().filter(|last| Utc::now() < last.expires) {
             Some(valid) if Utc::now() + RENEWAL < valid.expires => valid,
-            // The cached credentials are still valid, so a failed renewal is only retried by the next request.
+            // The cached credentials are still valid, so a failed renewal is only retried by the next
+            // request.
             Some(valid) => self.request().await.unwrap_or_else(|error| {
                 tracing::warn!(error, "cannot renew the container's AWS credentials; using the present ones");
                 valid

@@ -1,6 +1,8 @@
 //! Profiles in `~/.aws/credentials` and `~/.aws/config`, which `object_store` does not read.
 //!
-//! Credentials are searched in the order of the AWS SDKs: a profile named in the URL, keys or a web identity in the environment, the profile in `AWS_PROFILE` or the default one, and last the role of the container or the machine.
+//! Credentials are searched in the order of the AWS SDKs: a profile named in the URL, keys or a web identity
+//! in the environment, the profile in `AWS_PROFILE` or the default one, and last the role of the container or
+//! the machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +18,8 @@ use super::bucket::Environment;
 /// The keys of credential sources that need more than the two files, and are not supported.
 const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
-/// The endpoint for S3 in the `services` section that a profile names. That endpoint takes precedence over the profile's `endpoint_url`.
+/// The endpoint for S3 in the `services` section that a profile names. That endpoint takes precedence over
+/// the profile's `endpoint_url`.
 const S3_ENDPOINT: &str = "services.s3.endpoint_url";
 
 /// The settings of a profile. A nested key is joined to its parent with a dot.
@@ -71,12 +74,14 @@ impl Profile {
         self.settings.get(key).map(String::as_str)
     }
 
-    /// The name of the `services` section that the profile refers to, if the file lacks that section. [`Files::read`] removes the key when it finds the section.
+    /// The name of the `services` section that the profile refers to, if the file lacks that section.
+    /// [`Files::read`] removes the key when it finds the section.
     pub(super) fn missing_services(&self) -> Option<&str> {
         self.get("services")
     }
 
-    /// Adds the settings that the environment has not set. Also returns whether the profile supplies the credentials.
+    /// Adds the settings that the environment has not set. Also returns whether the profile supplies the
+    /// credentials.
     ///
     /// # Errors
     /// The profile was named explicitly, and its credentials are of an unsupported kind.
@@ -197,7 +202,8 @@ impl CredentialProvider for Files {
 fn section(text: &str, headers: &[&str]) -> Option<Settings> {
     let mut found = None::<Settings>;
     let mut is_inside = false;
-    // A key without a value, such as `s3 =`, and its indentation. Lines that are indented further belong to it.
+    // A key without a value, such as `s3 =`, and its indentation. Lines that are indented further belong to
+    // it.
     let mut parent: Option<(&str, usize)> = None;
     for line in text.lines() {
         let indentation = line.len() - line.trim_start().len();

@@ -1,4 +1,5 @@
-//! Deletes Azure blobs one by one. `object_store` sends only batch deletes to Azure, and those need permission to write the container itself.
+//! Deletes Azure blobs one by one. `object_store` sends only batch deletes to Azure, and those need
+//! permission to write the container itself.
 
 use std::fmt::Write as _;
 

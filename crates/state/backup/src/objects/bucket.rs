@@ -1,5 +1,5 @@
-//! Configures the client of a bucket. Options in the URL take precedence over the environment, and the environment over an
-//! AWS profile. "The library" is the crate `object_store`.
+//! Configures the client of a bucket. Options in the URL take precedence over the environment, and the
+//! environment over an AWS profile. "The library" is the crate `object_store`.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -72,7 +72,8 @@ impl Environment {
     }
 }
 
-/// Removes surrounding whitespace and all control characters from a value, such as the line break in a Kubernetes Secret. The library panics if it cannot put a value into a header.
+/// Removes surrounding whitespace and all control characters from a value, such as the line break in a
+/// Kubernetes Secret. The library panics if it cannot put a value into a header.
 pub(super) fn one_line(value: &str) -> String {
     value.trim().replace(char::is_control, "")
 }
@@ -91,7 +92,9 @@ impl Options {
         self.0.remove(name).filter(|value| !value.is_empty())
     }
 
-    /// Converts the remaining options to the library's keys. Secrets are refused, since URLs appear in logs and in process lists. For a key that is a secret, `variable` returns the environment variable to use instead.
+    /// Converts the remaining options to the library's keys. Secrets are refused, since URLs appear in logs
+    /// and in process lists. For a key that is a secret, `variable` returns the environment variable to use
+    /// instead.
     fn settings<Key: FromStr>(
         self,
         variable: impl Fn(&Key) -> Option<&'static str>,
@@ -115,7 +118,8 @@ pub(super) struct Bucket {
     pub(super) parts: Arc<dyn MultipartStore>,
     /// A client for servers that reject bulk deletes.
     pub(super) single_deletes: Option<Arc<SingleDeletes>>,
-    /// A client that adds a checksum to uploads, which buckets with Object Lock require. It is not the default, because some other servers reject checksums.
+    /// A client that adds a checksum to uploads, which buckets with Object Lock require. It is not the
+    /// default, because some other servers reject checksums.
     pub(super) checksummed: Option<Arc<AmazonS3>>,
 }
 
@@ -170,7 +174,8 @@ impl Bucket {
     }
 }
 
-/// Applies the connection options, which the library would accept and ignore. Each option takes effect here or causes a warning. None is an error, since release 0.7.0 accepted all of them.
+/// Applies the connection options, which the library would accept and ignore. Each option takes effect here
+/// or causes a warning. None is an error, since release 0.7.0 accepted all of them.
 fn connector(
     service: Service,
     options: &mut Options,
@@ -384,7 +389,8 @@ fn azure(
     };
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
     check_endpoint(endpoint.clone())?;
-    // For the emulator and for Fabric, the library derives another host, which the client for single deletes does not know.
+    // For the emulator and for Fabric, the library derives another host, which the client for single deletes
+    // does not know.
     let is_set = |key| builder.get_config_value(&key).is_some_and(|value| value != "false");
     let has_other_host =
         is_set(AzureKey::UseEmulator) || endpoint.is_none() && is_set(AzureKey::UseFabricEndpoint);
@@ -403,7 +409,8 @@ fn azure(
     Ok(Bucket { single_deletes, ..Bucket::of(store) })
 }
 
-/// The library's retry policy. Its time limit counts from the first attempt, so the limit includes the timeout of that attempt.
+/// The library's retry policy. Its time limit counts from the first attempt, so the limit includes the
+/// timeout of that attempt.
 pub(super) fn retry(connector: &Connector) -> RetryConfig {
     let attempt = connector.stall_timeout.max(connector.connect_timeout);
     RetryConfig { max_retries: 5, retry_timeout: attempt + RETRY, ..RetryConfig::default() }

@@ -1,4 +1,5 @@
-//! The bucket layer against a small S3 server on 127.0.0.1. The suite `backups` runs it against real emulators.
+//! The bucket layer against a small S3 server on 127.0.0.1. The suite `backups` runs it against real
+//! emulators.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Single accidents, each with the result that an operator must get. The model checks that nothing is wrong; these check that
-//! what can be served is served, and that refusals name their cause.
+//! Single accidents, each with the result that an operator must get. The model checks that nothing is wrong;
+//! these check that what can be served is served, and that refusals name their cause.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

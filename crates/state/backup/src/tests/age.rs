@@ -84,7 +84,8 @@ fn assert_cheap(schedule: &str, retention: &str, refuses_deletes: bool) {
         scene.busy(200).await;
         let usage = scene.busy(360).await;
         println!("{schedule} {retention} {refuses_deletes}: {usage:?}");
-        // Each increment needs three uploads. Every second one is followed by a poll and by the four reads of a spot check.
+        // Each increment needs three uploads. Every second one is followed by a poll and by the four reads of
+        // a spot check.
         assert!(
             usage.requests <= 12 * 360 / 2 && usage.bytes < 12_000 * 360 && usage.names < 110 * 360,
             "{usage:?}"

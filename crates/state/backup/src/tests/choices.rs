@@ -11,8 +11,9 @@ use super::losses::{Machine, store};
 use super::{Bucket, CLUSTER, Damage, plan, simulate};
 use crate::{Archive, Choice, Error, Keys, Objects, Parent, Until};
 
-/// Runs a cluster for each word, with the ID of its digit. It is restored from the one before (`r`), which still runs (`b`); it
-/// finishes no full backup (`f`); its newest manifests are damaged (`d`), or all are lost (`l`).
+/// Runs a cluster for each word, with the ID of its digit. It is restored from the one before (`r`), which
+/// still runs (`b`); it finishes no full backup (`f`); its newest manifests are damaged (`d`), or all are
+/// lost (`l`).
 async fn outcomes(history: &str) -> [String; 3] {
     let bucket = Bucket::new();
     let store = store(Objects::of(bucket.store.clone()));

@@ -1,4 +1,5 @@
-//! A cluster without a network: one state machine and its log, of which each member has its own view and its own clock.
+//! A cluster without a network: one state machine and its log, of which each member has its own view and its
+//! own clock.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -287,7 +288,8 @@ impl Cluster {
         self.propose(api::raft_request::encode(self.dice.next(), &StateChange::from(change)));
     }
 
-    /// A cluster that a promotion makes of this one's state. Unlike a real one, it keeps the indexes and the revisions.
+    /// A cluster that a promotion makes of this one's state. Unlike a real one, it keeps the indexes and the
+    /// revisions.
     pub(super) fn promoted(&self, seed: u64, number: u8, is_copy: bool) -> Arc<Cluster> {
         let promoted = self.without_leader(seed, number);
         let mut inner = promoted.inner.lock();
@@ -347,7 +349,8 @@ impl Cluster {
         self.commit(request);
     }
 
-    /// Commits a random request that raises no revision: about users, roles, leases, alarms or a compaction. Many are rejected.
+    /// Commits a random request that raises no revision: about users, roles, leases, alarms or a compaction.
+    /// Many are rejected.
     pub(super) fn administer(&self) {
         let dice = &self.dice;
         let mut request = InternalRaftRequest::default();

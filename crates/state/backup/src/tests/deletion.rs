@@ -1,4 +1,5 @@
-//! Pruning and deletion keep what other moments need, whichever full backup is damaged and whatever the clock shows.
+//! Pruning and deletion keep what other moments need, whichever full backup is damaged and whatever the clock
+//! shows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! A model of clusters that begin empty, are restored, forced or retired in any order. It checks `protected_timelines` and `ancestry`.
+//! A model of clusters that begin empty, are restored, forced or retired in any order. It checks
+//! `protected_timelines` and `ancestry`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::{
     Archive, Catalog, DataOrigin, Id, Keys, Member, Objects, Parent, Until, find, own_backups, retire,
 };
 
-/// Runs a cluster until it stops cleanly. Returns its timeline, and the disk of a member that has stopped halfway.
+/// Runs a cluster until it stops cleanly. Returns its timeline, and the disk of a member that has stopped
+/// halfway.
 async fn run_cluster(
     cluster: &Arc<Cluster>,
     beginning: DataOrigin,

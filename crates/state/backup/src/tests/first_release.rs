@@ -1,7 +1,7 @@
 //! Backups that commit fbcf692 has written, plain and encrypted.
 //!
-//! A lone member put `greeting` (revision 2), waited six seconds, put it again (3), put `other` (4), was restarted, wrote a second
-//! full backup, and put `greeting` a last time (5).
+//! A lone member put `greeting` (revision 2), waited six seconds, put it again (3), put `other` (4), was
+//! restarted, wrote a second full backup, and put `greeting` a last time (5).
 
 use std::path::{Path, PathBuf};
 

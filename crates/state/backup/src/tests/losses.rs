@@ -1,8 +1,8 @@
 //! A model of `--restore-if-empty`, which checks the three properties of `unattended`.
 //!
-//! A cluster loses all its disks again and again, each time at some request to the store or at its response. So do the machines
-//! that restore it. A standby may take over instead, and empty machines may start beside the running cluster. The store has
-//! outages, and is not always mounted.
+//! A cluster loses all its disks again and again, each time at some request to the store or at its response.
+//! So do the machines that restore it. A standby may take over instead, and empty machines may start beside
+//! the running cluster. The store has outages, and is not always mounted.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::{
     Archive, EmptyMachine, Error, Job, Keys, Member, Objects, Parent, Plan, Retention, Schedule, Store,
 };
 
-/// Within so many steps, a new leader writes two full backups, increments and manifests, and prunes; and the first restore ends.
+/// Within so many steps, a new leader writes two full backups, increments and manifests, and prunes; and the
+/// first restore ends.
 const STEPS: u64 = 200;
 
 /// One machine's connection to the store.
@@ -176,7 +177,8 @@ impl World {
         replacement
     }
 
-    /// Starts an empty machine beside the running cluster, which shows itself at its peer URL, in the store, or in both.
+    /// Starts an empty machine beside the running cluster, which shows itself at its peer URL, in the store,
+    /// or in both.
     async fn start_beside(&self, link: &Link) -> Machine {
         let dice = &self.dice;
         let (name, url) = self.place;

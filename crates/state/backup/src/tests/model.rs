@@ -1,8 +1,9 @@
 //! Seeded runs in which everything happens at once, and an oracle that checks the crate's three properties.
 //!
-//! Three writers with changing and paused leaders, a second cluster with the same id, a pruner and a restorer share a bucket that
-//! is slow and loses requests and responses. Keys change, clocks jump, logs are dropped, and stale leaders stop. In every other run, objects are
-//! damaged as well. The oracle knows the state of each cluster after each entry, and the true time of that.
+//! Three writers with changing and paused leaders, a second cluster with the same id, a pruner and a restorer
+//! share a bucket that is slow and loses requests and responses. Keys change, clocks jump, logs are dropped,
+//! and stale leaders stop. In every other run, objects are damaged as well. The oracle knows the state of
+//! each cluster after each entry, and the true time of that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -68,7 +69,8 @@ impl World {
         }
     }
 
-    /// A client that has all keys and no troubles. Its requests never wait, so it sees the bucket at one instant.
+    /// A client that has all keys and no troubles. Its requests never wait, so it sees the bucket at one
+    /// instant.
     fn oracle(&self) -> Archive {
         self.bucket.archive(keys(1..=self.key.get()))
     }
@@ -250,7 +252,8 @@ impl World {
         match until {
             Until::Revision(wanted) => {
                 ensure!(revision == wanted, "{until:?} gave revision {revision}");
-                // An earlier timeline ends where its backups do, and the other cluster may have the revision too.
+                // An earlier timeline ends where its backups do, and the other cluster may have the revision
+                // too.
                 let last = cluster.entries_of(wanted).1.min(reported);
                 let is_exact = found.is_latest_timeline && self.other.borrow().is_none() && !may_be_hidden;
                 ensure!(index >= last || !is_exact, "{until:?} gave entry {index}, but {last} has it too");
@@ -370,7 +373,8 @@ impl World {
         Ok(())
     }
 
-    /// Once the faults have ended and the operator has followed the advice, the newest key restores everything.
+    /// Once the faults have ended and the operator has followed the advice, the newest key restores
+    /// everything.
     async fn check_recovery(&self) -> Checked {
         self.bucket.calm();
         for member in 0..3 {
@@ -391,7 +395,8 @@ impl World {
         sleep(Duration::from_secs(30)).await;
         let status = control.status();
         ensure!(status.problem().is_none() && status.drilled.is_some(), "no recovery: {status:?}");
-        // If no manifest of another timeline can be read, nothing shows that it is older. The operator must choose then.
+        // If no manifest of another timeline can be read, nothing shows that it is older. The operator must
+        // choose then.
         let catalog = Catalog::load(&self.oracle()).await.unwrap();
         let is_readable = |timeline| catalog.entries.iter().any(|entry| entry.name.timeline == timeline);
         let must_choose = catalog.broken_heads().any(|(name, _)| !is_readable(name.timeline));

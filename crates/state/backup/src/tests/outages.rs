@@ -1,5 +1,5 @@
-//! Seeded runs in which the location is unmounted, moved, emptied, slow, refusing or read-only, while members are replaced, stopped,
-//! forced and promoted. A minute after each step, the leader's status must be true.
+//! Seeded runs in which the location is unmounted, moved, emptied, slow, refusing or read-only, while members
+//! are replaced, stopped, forced and promoted. A minute after each step, the leader's status must be true.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

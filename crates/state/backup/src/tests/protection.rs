@@ -38,7 +38,8 @@ async fn assert_restores(archive: &Archive, cluster: &Cluster) {
     assert_eq!(pairs, cluster.last().keys);
 }
 
-/// The first leader has both flags. Then members restart with and without them, leaders change, and timelines begin.
+/// The first leader has both flags. Then members restart with and without them, leaders change, and timelines
+/// begin.
 async fn forget_flags(seed: u64) -> Result<(), String> {
     const RETENTION: &str = "newest=3,all=90d";
     let bucket = Bucket::new();
@@ -243,7 +244,8 @@ fn a_leader_without_a_key_stops_writing_once_another_member_starts_with_one() {
     });
 }
 
-/// Returns whether a promoted cluster without flags has written backups at another URL, and its retention once it has a key.
+/// Returns whether a promoted cluster without flags has written backups at another URL, and its retention
+/// once it has a key.
 fn promote_to_another_url(is_copy: bool) -> (bool, Option<Retention>) {
     simulate(async || {
         let bucket = Bucket::new();

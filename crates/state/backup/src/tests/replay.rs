@@ -33,7 +33,8 @@ fn put(cluster: &Cluster, key: Vec<u8>, bytes: usize) {
     commit(cluster, InternalRaftRequest { put: Some(put), ..InternalRaftRequest::default() });
 }
 
-/// Writes a full backup of four long keys, and increments in which a value is overwritten and compacted so many times.
+/// Writes a full backup of four long keys, and increments in which a value is overwritten and compacted so
+/// many times.
 async fn backed_up(overwrites: usize) -> (Archive, Route, State) {
     backed_up_to(&Bucket::new(), overwrites).await
 }

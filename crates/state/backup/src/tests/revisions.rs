@@ -1,5 +1,5 @@
-//! Generated histories of a quiet cluster, in which users, leases, alarms and the compacted revision change between two writes. Each
-//! restore is compared with the whole state that the cluster had.
+//! Generated histories of a quiet cluster, in which users, leases, alarms and the compacted revision change
+//! between two writes. Each restore is compared with the whole state that the cluster had.
 
 use std::sync::Arc;
 use std::time::Duration;

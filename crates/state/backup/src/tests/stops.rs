@@ -1,4 +1,5 @@
-//! What members add to the backups when they stop. The simulator's `planned-stop` has real elections, and stops members in any order.
+//! What members add to the backups when they stop. The simulator's `planned-stop` has real elections, and
+//! stops members in any order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,7 +128,8 @@ fn a_damaged_tail_is_reported_and_never_silently_skipped() {
 
 #[test]
 fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
-    // The seconds of a listing and of any other request, and how many of a leader and a follower save their writes.
+    // The seconds of a listing and of any other request, and how many of a leader and a follower save their
+    // writes.
     for (listing, other, saved) in
         [(0, 0, 2), (4, 2, 2), (6, 1, 2), (17, 1, 2), (60, 1, 1), (3_600, 3_600, 0)]
     {
@@ -166,7 +168,8 @@ fn a_stop_waits_for_slow_stores_but_not_unresponsive_ones() {
     }
 }
 
-/// A copy with the same ID and URL gets further than production, whose follower then stops. Returns whether its writes are saved.
+/// A copy with the same ID and URL gets further than production, whose follower then stops. Returns whether
+/// its writes are saved.
 async fn stop_beside_a_copy(seed: u64) -> bool {
     let bucket = Bucket::new();
     let dice = Dice::new(seed);
@@ -248,7 +251,8 @@ fn a_stop_names_a_folder_that_has_lost_its_backups() {
     });
 }
 
-/// A lone member of that release added the user `ann`, put `greeting` (revision 2), deleted the user, put it again, and stopped.
+/// A lone member of that release added the user `ann`, put `greeting` (revision 2), deleted the user, put it
+/// again, and stopped.
 #[tokio::test]
 async fn backups_from_before_there_were_tails_are_restored() {
     let url = format!("file://{}/tests/data/6775bb25", env!("CARGO_MANIFEST_DIR"));

@@ -1,7 +1,7 @@
 //! Backups in the format with timelines, markers and periods.
 //!
-//! A lone member put `greeting` (revision 2), wrote a full backup, waited six seconds, and put it again (3). It was restarted with
-//! zstd and a key, wrote a second full backup, and put `greeting` a last time (4).
+//! A lone member put `greeting` (revision 2), wrote a full backup, waited six seconds, and put it again (3).
+//! It was restarted with zstd and a key, wrote a second full backup, and put `greeting` a last time (4).
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Keeps the cluster's record of its backups current: the leader writes only to the recorded location, and with the recorded protection.
+//! Keeps the cluster's record of its backups current: the leader writes only to the recorded location, and
+//! with the recorded protection.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::protection::{self, Protection};
 use crate::retention::Retention;
 use crate::source::Source;
 
-/// The longest wait for the flags of a connected member that is still starting. After this time, the member is treated as down.
+/// The longest wait for the flags of a connected member that is still starting. After this time, the member
+/// is treated as down.
 const STARTING: Duration = Duration::from_secs(30);
 
 /// Commits a change of the record, if this member still leads in `term`.
@@ -34,7 +36,8 @@ impl<S: Source> Writer<'_, S> {
         Ok(())
     }
 
-    /// Makes sure that `--backup-url` is the recorded location. If it is a new location at which the cluster may begin, this writes a location marker, records it, and discards the session.
+    /// Makes sure that `--backup-url` is the recorded location. If it is a new location at which the cluster
+    /// may begin, this writes a location marker, records it, and discards the session.
     pub(super) async fn locate(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         let may_start_over = self.control.state.lock().may_start_over;
@@ -51,7 +54,8 @@ impl<S: Source> Writer<'_, S> {
         self.confirm().await?;
         let follows_loss = matches!(finding, LocationStatus::Emptied | LocationStatus::Away(_));
         let location = Location { follows_loss, ..location::mark(archive, &place, source.random()).await? };
-        // The session describes another directory, or backups that are gone. The cause of earlier failures may have gone with them.
+        // The session describes another directory, or backups that are gone. The cause of earlier failures
+        // may have gone with them.
         let TermState { term, rounds, .. } = std::mem::take(&mut self.term_state);
         self.term_state = TermState { term, rounds, ..TermState::default() };
         self.saved = None;
@@ -72,7 +76,8 @@ impl<S: Source> Writer<'_, S> {
         )
     }
 
-    /// The retention that this leader applies. Other members may have started with another one since the last call.
+    /// The retention that this leader applies. Other members may have started with another one since the last
+    /// call.
     pub(super) fn retention(&self) -> Retention {
         let found = self.term_state.session.as_ref().and_then(|session| session.retention);
         self.plan.retention.unwrap_or_else(|| protection::inherited_retention(self.source, found))
@@ -97,8 +102,8 @@ impl<S: Source> Writer<'_, S> {
         Ok(())
     }
 
-    /// Whether the first backup waits for a member of a new cluster, which may have a flag that this one lacks. A member records its
-    /// flags before it publishes its client URLs.
+    /// Whether the first backup waits for a member of a new cluster, which may have a flag that this one
+    /// lacks. A member records its flags before it publishes its client URLs.
     fn awaits_flags(&mut self) -> bool {
         let has_both_flags = self.archive.keys.encrypts() && self.plan.retention.is_some();
         if has_both_flags || self.manifest().is_some() {
@@ -114,7 +119,9 @@ impl<S: Source> Writer<'_, S> {
             && now < *self.term_state.awaits_flags_since.get_or_insert(now) + STARTING
     }
 
-    /// The record to commit again before a full backup, if it was not committed since the last one. Members and replicas that have skipped the earlier entries get it that way. The entry is part of the backup, so it does not make an idle cluster look changed.
+    /// The record to commit again before a full backup, if it was not committed since the last one. Members
+    /// and replicas that have skipped the earlier entries get it that way. The entry is part of the backup,
+    /// so it does not make an idle cluster look changed.
     pub(super) fn record_to_repeat(&self) -> Option<Change> {
         let Record { location, policy, .. } = self.record();
         Some(Change::Writes(location.filter(|_| !self.term_state.is_recorded)?, policy))

@@ -1,4 +1,7 @@
-//! Saves the last state of a member that stops. Applied entries are committed, so saving them needs no quorum, which is absent when all members stop. The last leader *closes* its manifest: it publishes the remaining entries, and marks the manifest as its last. Every other member uploads a [`tail`], and so does a leader that cannot close its manifest.
+//! Saves the last state of a member that stops. Applied entries are committed, so saving them needs no
+//! quorum, which is absent when all members stop. The last leader *closes* its manifest: it publishes the
+//! remaining entries, and marks the manifest as its last. Every other member uploads a [`tail`], and so does
+//! a leader that cannot close its manifest.
 //!
 //! A cluster has *handed over* if a planned promotion of a replica has replaced it.
 
@@ -17,7 +20,8 @@ use crate::planted::{Fault, is_planted};
 use crate::source::Source;
 use crate::{members, tail};
 
-/// How long a stopping member waits for the first response of the store. A connection may need that long, for example if the first name server is down.
+/// How long a stopping member waits for the first response of the store. A connection may need that long, for
+/// example if the first name server is down.
 pub const SILENCE: Duration = Duration::from_secs(10);
 
 /// How long after losing its quorum a stopping member still closes its manifest.
@@ -29,7 +33,8 @@ const AFTER_HANDOVER: Duration = Duration::from_secs(3);
 /// What a stopping member has applied, and could not save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaved {
-    /// The first revision that the backups lack, if the member could read them. The backups may have that revision's keys, and lack only later changes of users.
+    /// The first revision that the backups lack, if the member could read them. The backups may have that
+    /// revision's keys, and lack only later changes of users.
     pub first: Option<i64>,
     /// The member's last revision.
     pub last: i64,
@@ -60,7 +65,9 @@ pub(super) async fn within<T>(
     }
 }
 
-/// Completes with an error when the stop must give up: the store does not respond, or `limit` has passed. A listing returns only after its last page, so the store is probed by reading a small object, which need not exist.
+/// Completes with an error when the stop must give up: the store does not respond, or `limit` has passed. A
+/// listing returns only after its last page, so the store is probed by reading a small object, which need not
+/// exist.
 async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Error {
     let end = source.elapsed() + limit;
     let silence = SILENCE.min(limit);
@@ -96,8 +103,8 @@ impl<S: Source> Writer<'_, S> {
         })
     }
 
-    /// Whether this member has written the last backups before a planned promotion. The promoted replica has no log from before it,
-    /// so only this member can close the gap up to the handover.
+    /// Whether this member has written the last backups before a planned promotion. The promoted replica has
+    /// no log from before it, so only this member can close the gap up to the handover.
     fn owes_tail(&self) -> bool {
         let has_published =
             self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
@@ -114,16 +121,19 @@ impl<S: Source> Writer<'_, S> {
         if self.has_saved(applied) && source.leading_term().is_none() {
             return Ok(());
         }
-        // The writes matter more than the record of a clean stop, so a third of the time is reserved for a tail.
+        // The writes matter more than the record of a clean stop, so a third of the time is reserved for a
+        // tail.
         let closed = match source.has_handed_over() {
-            // After a handover, another manifest would make this timeline compete with that of the promoted replica.
+            // After a handover, another manifest would make this timeline compete with that of the promoted
+            // replica.
             true => Ok(()),
             false => self.close_manifest(applied, limit * 2 / 3).await,
         };
         if self.has_saved(applied) || is_planted(Fault::OnlyLeaderSaves) {
             return closed;
         }
-        // This member's own manifest is tried first, since it needs no listing, and the listing may be what has failed.
+        // This member's own manifest is tried first, since it needs no listing, and the listing may be what
+        // has failed.
         let own = self
             .term_state
             .session
@@ -138,8 +148,9 @@ impl<S: Source> Writer<'_, S> {
         tail::save(source, archive, &names, applied, &mut self.saved).await
     }
 
-    /// Continues this member's own manifest, unless another member has been elected. A manifest that is written beside a successor's
-    /// would look like that of a second cluster. Reading the folder may last for `limit`.
+    /// Continues this member's own manifest, unless another member has been elected. A manifest that is
+    /// written beside a successor's would look like that of a second cluster. Reading the folder may last for
+    /// `limit`.
     async fn close_manifest(&mut self, applied: Moment, limit: Duration) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         if let Some((term_state, at)) = self.ended.take()

@@ -6,7 +6,8 @@ use super::leaf_keys::{LeafKeys, weight};
 use super::node::{Child, FAN_OUT, Inner, Leaf, MAX_LEAF_KEYS, MAX_NODE_BYTES};
 use crate::history::KeyHistory;
 
-/// How many keys a new leaf gets, and how many children a new inner node gets. Nodes start less than full, so that the first writes do not split every leaf.
+/// How many keys a new leaf gets, and how many children a new inner node gets. Nodes start less than full, so
+/// that the first writes do not split every leaf.
 const INITIAL_LEAF_KEYS: usize = MAX_LEAF_KEYS * 7 / 8;
 const INITIAL_CHILDREN: usize = FAN_OUT * 7 / 8;
 
@@ -15,7 +16,8 @@ pub(crate) struct Builder {
     /// The keys of the leaf that is being filled; `histories` has their versions.
     keys: Keys,
     histories: Vec<KeyHistory>,
-    /// The finished leaves, each with the separator to its left, which is empty for the first leaf. `separator_key` is the separator to the left of the leaf that is being filled.
+    /// The finished leaves, each with the separator to its left, which is empty for the first leaf.
+    /// `separator_key` is the separator to the left of the leaf that is being filled.
     leaves: Vec<(Vec<u8>, Child)>,
     separator_key: Vec<u8>,
 }

@@ -96,7 +96,8 @@ impl Keys {
         let bytes = self.bytes.split_off(begin as usize);
         let offsets = self.offsets[at..].iter().map(|offset| offset - begin).collect();
         self.offsets.truncate(at + 1);
-        // Keys that are inserted in ascending order never go to this left half again, so its spare capacity is freed.
+        // Keys that are inserted in ascending order never go to this left half again, so its spare capacity
+        // is freed.
         self.bytes.shrink_to_fit();
         Keys { bytes, offsets }
     }
@@ -142,7 +143,8 @@ impl Sorted for Keys {
     }
 }
 
-/// Compares two keys bytewise. Short keys of one node differ within a few bytes, so comparing them inline is faster than calling `memcmp`.
+/// Compares two keys bytewise. Short keys of one node differ within a few bytes, so comparing them inline is
+/// faster than calling `memcmp`.
 #[inline]
 fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
     if left.len() > 128 {
@@ -157,14 +159,16 @@ fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
     left.iter().zip(right).find(|(a, b)| a != b).map_or(left.len().cmp(&right.len()), |(a, b)| a.cmp(b))
 }
 
-/// Reserves space for `more` elements. The vector grows by a quarter and does not double: every node has several vectors, and doubling would leave a third of their memory unused.
+/// Reserves space for `more` elements. The vector grows by a quarter and does not double: every node has
+/// several vectors, and doubling would leave a third of their memory unused.
 pub(super) fn make_room<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
         vec.reserve_exact(more.max(vec.len() / 4));
     }
 }
 
-/// Converts a length to an offset of 32 bits, and panics if it does not fit. A node splits long before its keys reach 4 GiB.
+/// Converts a length to an offset of 32 bits, and panics if it does not fit. A node splits long before its
+/// keys reach 4 GiB.
 fn to_u32(len: usize) -> u32 {
     u32::try_from(len).expect("the keys of a node are shorter than 4 GiB")
 }
@@ -176,7 +180,8 @@ pub(super) fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     &right[..common_length(left, right) + 1]
 }
 
-/// The length of the common prefix of two byte strings. It compares blocks of 16 bytes first, which is much faster than comparing single bytes.
+/// The length of the common prefix of two byte strings. It compares blocks of 16 bytes first, which is much
+/// faster than comparing single bytes.
 pub(crate) fn common_length(one: &[u8], other: &[u8]) -> usize {
     const BLOCK: usize = 16;
     let blocks = one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);

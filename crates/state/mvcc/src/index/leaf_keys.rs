@@ -13,10 +13,14 @@ pub(super) struct LeafKeys {
     suffixes: Keys,
 }
 
-/// The fewest keys from which a common prefix is extracted, unless the keys are long. The prefix of fewer keys would probably not be shared by the next key.
+/// The fewest keys from which a common prefix is extracted, unless the keys are long. The prefix of fewer
+/// keys would probably not be shared by the next key.
 const MIN_KEYS_FOR_PREFIX: usize = 8;
 
-/// The size that counts towards the split limit [`MAX_NODE_BYTES`], for a leaf of `keys` keys that have `total` bytes in all and a common prefix of `shared` bytes. The prefix counts once, plus 1/32 of it per key. That surcharge bounds the leaf's growth when a new key lacks the prefix, which expands all keys until the leaf splits.
+/// The size that counts towards the split limit [`MAX_NODE_BYTES`], for a leaf of `keys` keys that have
+/// `total` bytes in all and a common prefix of `shared` bytes. The prefix counts once, plus 1/32 of it per
+/// key. That surcharge bounds the leaf's growth when a new key lacks the prefix, which expands all keys until
+/// the leaf splits.
 pub(super) fn weight(keys: usize, shared: usize, total: usize) -> usize {
     total - keys * shared + shared + keys * shared / 32
 }

@@ -4,9 +4,9 @@
 //!
 //! - *Snapshots are free.* [`Index`] is a pointer to the root, and a clone shares all nodes. A write copies
 //!   the nodes on its path that a snapshot still shares, and changes the others in place.
-//! - *Counting a range takes one descent.* Every child pointer carries the number of live keys below it, the sizes of
-//!   all versions, and the revision of their last change. So a count at the present visits the nodes at both ends of the
-//!   range, and one in the past those that changed since.
+//! - *Counting a range takes one descent.* Every child pointer carries the number of live keys below it, the
+//!   sizes of all versions, and the revision of their last change. So a count at the present visits the nodes
+//!   at both ends of the range, and one in the past those that changed since.
 //! - *Keys are compact.* The keys of a leaf are in one buffer without their common prefix, and a history of
 //!   one version is stored in place.
 //! - *Compaction works leaf by leaf.* [`Index::visit_leaf`] and [`Index::sweep_leaf`] visit one leaf, and a
@@ -44,11 +44,13 @@ use crate::sizes::Sizes;
 #[derive(Clone)]
 pub(crate) struct Index {
     root: Child,
-    /// Increases whenever a key may have moved within the tree, which makes each earlier [`Position`] outdated.
+    /// Increases whenever a key may have moved within the tree, which makes each earlier [`Position`]
+    /// outdated.
     shape: u64,
 }
 
-/// Where a key is in the index, or where it would be inserted. A write that has looked its key up needs no second search.
+/// Where a key is in the index, or where it would be inserted. A write that has looked its key up needs no
+/// second search.
 #[derive(Clone)]
 pub(crate) struct Position {
     /// The [`Index::shape`] at the time of the search.
@@ -111,7 +113,8 @@ impl Index {
         position.shape == self.shape
     }
 
-    /// The history of the key at a position, which must be [current](Index::is_current). `None` if the key is not in the index.
+    /// The history of the key at a position, which must be [current](Index::is_current). `None` if the key is
+    /// not in the index.
     pub(crate) fn history_at(&self, position: &Position) -> Option<&KeyHistory> {
         let mut node = &*self.root.node;
         let mut children = position.children.iter();
@@ -153,7 +156,9 @@ impl Index {
         }
     }
 
-    /// The number of keys in a range that existed at revision `at`. The count visits the nodes at both ends of the range, and the nodes inside it that changed after `at`. Returns `None` if these are more than `budget`.
+    /// The number of keys in a range that existed at revision `at`. The count visits the nodes at both ends
+    /// of the range, and the nodes inside it that changed after `at`. Returns `None` if these are more than
+    /// `budget`.
     pub(crate) fn count(&self, range: &KeyRange, at: i64, mut budget: usize) -> Option<u64> {
         match range {
             KeyRange::Empty => Some(0),
@@ -167,7 +172,8 @@ impl Index {
         self.push_at(&self.locate(key), key, version);
     }
 
-    /// Adds a version to the key for which [`Index::locate`] has returned `position`. The key is searched for again only if the position is outdated.
+    /// Adds a version to the key for which [`Index::locate`] has returned `position`. The key is searched for
+    /// again only if the position is outdated.
     pub(crate) fn push_at(&mut self, position: &Position, key: &[u8], version: Version) {
         if !self.is_current(position) {
             return self.push(key, version);
@@ -196,7 +202,8 @@ impl Index {
         self.walk_unless(range, Direction::Ascending, &|child| child.newest <= since, visit);
     }
 
-    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the first key of a queue is found at once, however many deleted keys precede it.
+    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the
+    /// first key of a queue is found at once, however many deleted keys precede it.
     pub(crate) fn walk_existing(
         &self,
         range: &KeyRange,
@@ -207,8 +214,8 @@ impl Index {
         self.walk_unless(range, direction, &|child| child.sizes.keys == 0 && child.newest <= at, visit);
     }
 
-    /// Whether `holds` is true for every version in a range that is visible at a revision. This assembles no keys, which makes it
-    /// several times faster than a walk.
+    /// Whether `holds` is true for every version in a range that is visible at a revision. This assembles no
+    /// keys, which makes it several times faster than a walk.
     pub(crate) fn all_visible(
         &self,
         range: &KeyRange,
@@ -239,8 +246,8 @@ impl Index {
         };
     }
 
-    /// Visits the histories in the leaf of key `from`, and returns the first key that may be in the next leaf, `None`
-    /// after the last.
+    /// Visits the histories in the leaf of key `from`, and returns the first key that may be in the next
+    /// leaf, `None` after the last.
     pub(crate) fn visit_leaf(&self, from: &[u8], visit: impl FnMut(&KeyHistory)) -> Option<Vec<u8>> {
         let mut next = None;
         let mut node = &*self.root.node;
@@ -262,7 +269,8 @@ impl Index {
         }
     }
 
-    /// Visits the histories in the leaf of key `from`, and removes the keys for which `visit` returns [`VersionsLeft::Nothing`].
+    /// Visits the histories in the leaf of key `from`, and removes the keys for which `visit` returns
+    /// [`VersionsLeft::Nothing`].
     pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut KeyHistory) -> VersionsLeft) {
         self.shape += 1;
         sweep(&mut self.root, from, &mut visit);
@@ -361,7 +369,8 @@ fn sizes(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>) -> Sizes {
     }
 }
 
-/// The children that a range overlaps. The first child comes with the range's start and the last with its end; all other bounds are open.
+/// The children that a range overlaps. The first child comes with the range's start and the last with its
+/// end; all other bounds are open.
 fn covered<'a>(
     inner: &'a Inner,
     start: Option<&'a [u8]>,
@@ -376,7 +385,9 @@ fn covered<'a>(
     })
 }
 
-/// The positions in a node that a range covers. In a leaf these are the keys in the range, and `first` is `lower_bound`. In an inner node they are the separators between the first and the last overlapped child, and `first` is `upper_bound`, because a key that equals a separator belongs to the child on its right.
+/// The positions in a node that a range covers. In a leaf these are the keys in the range, and `first` is
+/// `lower_bound`. In an inner node they are the separators between the first and the last overlapped child,
+/// and `first` is `upper_bound`, because a key that equals a separator belongs to the child on its right.
 fn span<K: Sorted>(
     keys: &K,
     start: Option<&[u8]>,

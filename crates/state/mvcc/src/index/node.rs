@@ -7,11 +7,14 @@ use super::leaf_keys::LeafKeys;
 use crate::history::{KeyHistory, Version, VersionsLeft};
 use crate::sizes::Sizes;
 
-/// The most keys in a leaf; [`FAN_OUT`] is the most children of an inner node. With a million random keys, puts are a fifth slower with 32 than with 64, and hardly faster with 128, while copying a shared node costs more the larger it is.
+/// The most keys in a leaf; [`FAN_OUT`] is the most children of an inner node. With a million random keys,
+/// puts are a fifth slower with 32 than with 64, and hardly faster with 128, while copying a shared node
+/// costs more the larger it is.
 pub(super) const MAX_LEAF_KEYS: usize = 64;
 pub(super) const FAN_OUT: usize = 64;
 
-/// A node whose keys exceed this many bytes splits even if it has few keys, because an insertion moves half of the bytes on average. A node stays larger only if single keys are that long.
+/// A node whose keys exceed this many bytes splits even if it has few keys, because an insertion moves half
+/// of the bytes on average. A node stays larger only if single keys are that long.
 pub(super) const MAX_NODE_BYTES: usize = 16 << 10;
 
 #[derive(Clone)]
@@ -70,7 +73,8 @@ impl Child {
         Child { sizes: node.sizes(), node: Arc::new(node), newest }
     }
 
-    /// Adds a version to a key in this subtree. `children` and `in_leaf` lead to the key, as in a [`Position`](super::Position). Nodes that a snapshot shares are copied, others changed in place.
+    /// Adds a version to a key in this subtree. `children` and `in_leaf` lead to the key, as in a
+    /// [`Position`](super::Position). Nodes that a snapshot shares are copied, others changed in place.
     pub(super) fn push(
         &mut self,
         children: &[u8],
@@ -123,7 +127,8 @@ impl Leaf {
         let middle = match at {
             // Keys inserted in ascending order leave full nodes behind instead of half empty ones.
             _ if at + 1 == len => at,
-            // The new first key gets a leaf of its own, since the other keys may share a long prefix that it lacks.
+            // The new first key gets a leaf of its own, since the other keys may share a long prefix that it
+            // lacks.
             0 if is_heavy => 1,
             _ => self.keys.middle(),
         };

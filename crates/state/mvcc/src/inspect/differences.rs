@@ -1,6 +1,9 @@
 //! The keys that differ between two revisions.
 //!
-//! The index alone determines which keys differ, and the walk skips nodes that have not changed since the earlier revision. Only the records of differing keys are read. Each call returns one page and keeps no state: what was visible at a revision stays visible until a compaction passes it, and then the next call fails.
+//! The index alone determines which keys differ, and the walk skips nodes that have not changed since the
+//! earlier revision. Only the records of differing keys are read. Each call returns one page and keeps no
+//! state: what was visible at a revision stays visible until a compaction passes it, and then the next call
+//! fails.
 
 use std::ops::ControlFlow;
 
@@ -59,8 +62,8 @@ impl Store {
     /// Returns the first page of differing keys in the query's range.
     ///
     /// # Errors
-    /// [`ReadError::Future`] and [`ReadError::Compacted`] if one of the revisions cannot be read; [`ReadError::Storage`] when the
-    /// backend fails.
+    /// [`ReadError::Future`] and [`ReadError::Compacted`] if one of the revisions cannot be read;
+    /// [`ReadError::Storage`] when the backend fails.
     pub fn differences(&self, query: &DifferencesQuery) -> Result<Differences, ReadError> {
         let (index, view) = {
             let state = self.shared.state.read();
@@ -88,13 +91,15 @@ impl Store {
             }
             ControlFlow::Continue(())
         });
-        // The snapshot is dropped before the records are read, because writes must copy nodes while it exists.
+        // The snapshot is dropped before the records are read, because writes must copy nodes while it
+        // exists.
         drop(index);
         Ok(Differences { found: found.read(&Fetch::new(view, None, &RecordCache::default()))?, next })
     }
 }
 
-/// Collects the old and the new version of each differing key. The records that are needed from the backend are read together at the end.
+/// Collects the old and the new version of each differing key. The records that are needed from the backend
+/// are read together at the end.
 #[derive(Default)]
 struct DifferingVersions {
     pairs: Vec<[Option<Side>; 2]>,
@@ -105,7 +110,8 @@ struct DifferingVersions {
 
 enum Side {
     Record(Record),
-    /// The record must be read from the backend. These sides occur in the order of [`DifferingVersions::stored`].
+    /// The record must be read from the backend. These sides occur in the order of
+    /// [`DifferingVersions::stored`].
     Stored,
 }
 

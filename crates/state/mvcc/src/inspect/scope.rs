@@ -1,6 +1,8 @@
 //! The keys that a listing may reveal.
 //!
-//! A user may have permission for only some keys. So listings and searches read the index only through their [`Scope`], and return the same names, counts, folders and page boundaries as a store that has no other keys.
+//! A user may have permission for only some keys. So listings and searches read the index only through their
+//! [`Scope`], and return the same names, counts, folders and page boundaries as a store that has no other
+//! keys.
 
 use std::ops::{Bound, ControlFlow};
 

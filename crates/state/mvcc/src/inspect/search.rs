@@ -1,4 +1,5 @@
-//! Finds keys by size or by a part of their name. Only the index is read, and each call examines a bounded part of it.
+//! Finds keys by size or by a part of their name. Only the index is read, and each call examines a bounded
+//! part of it.
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
@@ -32,7 +33,8 @@ pub struct SearchQuery {
 }
 
 impl Store {
-    /// The existing keys that contain `text` after the prefix, in order. The case of ASCII letters is ignored.
+    /// The existing keys that contain `text` after the prefix, in order. The case of ASCII letters is
+    /// ignored.
     pub fn search(&self, query: &SearchQuery, text: &[u8]) -> Usage {
         let matcher = Matcher::new(text);
         self.find(query, |index| {
@@ -66,8 +68,8 @@ impl Store {
         })
     }
 
-    /// The biggest folders and keys directly below the prefix among those that were examined, biggest first. Old versions
-    /// count, also those of deleted keys, because they occupy the quota too.
+    /// The biggest folders and keys directly below the prefix among those that were examined, biggest first.
+    /// Old versions count, also those of deleted keys, because they occupy the quota too.
     pub fn largest_children(&self, query: &SearchQuery) -> Usage {
         self.find(query, |index| {
             let mut page = UsageQuery {
@@ -107,7 +109,8 @@ impl Store {
     }
 }
 
-/// Visits existing keys until `visit` breaks, or `max_keys` keys or [`MAX_EXAMINED_BYTES`] have been examined. Returns the key at which to continue, or an empty key at the end of the range.
+/// Visits existing keys until `visit` breaks, or `max_keys` keys or [`MAX_EXAMINED_BYTES`] have been
+/// examined. Returns the key at which to continue, or an empty key at the end of the range.
 fn scan(
     index: &Index,
     query: &SearchQuery,
@@ -166,7 +169,8 @@ impl Matcher {
     }
 }
 
-/// Collects the `limit` biggest keys or folders. Among equally big ones, those that were added first are kept.
+/// Collects the `limit` biggest keys or folders. Among equally big ones, those that were added first are
+/// kept.
 struct Largest {
     limit: usize,
     size: fn(&Sizes) -> u64,

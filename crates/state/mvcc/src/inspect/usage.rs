@@ -1,6 +1,9 @@
 //! Reports the space that keys occupy, by folder, as `du` does for files.
 //!
-//! etcd has no folders, but most keys are written as paths. A *folder* is all keys with a common prefix that ends in a separator, and a *part* is a folder or a single key. A part's sizes come from the sums of the index, and the next part is found by seeking to the first key after it. So the time depends on the number of parts, and not on the number of keys in them.
+//! etcd has no folders, but most keys are written as paths. A *folder* is all keys with a common prefix that
+//! ends in a separator, and a *part* is a folder or a single key. A part's sizes come from the sums of the
+//! index, and the next part is found by seeking to the first key after it. So the time depends on the number
+//! of parts, and not on the number of keys in them.
 
 use std::ops::ControlFlow;
 
@@ -29,7 +32,8 @@ pub struct UsageQuery {
     pub folders_only: bool,
     /// The name at which the page begins: [`Usage::next`] of the previous page.
     pub from: Bytes,
-    /// The size of a page, in parts. A key that has the same name as the last folder is added even beyond the limit.
+    /// The size of a page, in parts. A key that has the same name as the last folder is added even beyond the
+    /// limit.
     pub limit: usize,
 }
 
@@ -57,13 +61,15 @@ pub struct Part {
     pub sizes: Sizes,
 }
 
-/// The most keys that one call examines. With `folders_only`, a call may skip many keys without filling its page.
+/// The most keys that one call examines. With `folders_only`, a call may skip many keys without filling its
+/// page.
 const KEYS_PER_CALL: usize = 200_000;
 
 /// The most bytes of names in one page.
 pub(crate) const BYTES_PER_CALL: usize = 1 << 20;
 
-/// How many keys must share a prefix that ends in a colon for it to be guessed as a folder. [`MIN_KEYS`] applies to all other guessed prefixes.
+/// How many keys must share a prefix that ends in a colon for it to be guessed as a folder. [`MIN_KEYS`]
+/// applies to all other guessed prefixes.
 const MIN_KEYS_AT_COLON: usize = 2;
 const MIN_KEYS: usize = 10;
 
@@ -114,7 +120,8 @@ impl Listing<'_> {
                 match self.visit(key, || history.sizes()) {
                     Visited::Key => ControlFlow::Continue(()),
                     Visited::Folder(name) => {
-                        // The walk restarts after the folder. `prefix_end` returns `[0]` if no key can follow it.
+                        // The walk restarts after the folder. `prefix_end` returns `[0]` if no key can follow
+                        // it.
                         from = Some(prefix_end(name)).filter(|next| next.as_ref() != [0]);
                         ControlFlow::Break(())
                     }
@@ -124,7 +131,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Lists the folders that contain this key and are not listed yet, and the key itself if it is within the query's depth.
+    /// Lists the folders that contain this key and are not listed yet, and the key itself if it is within the
+    /// query's depth.
     fn visit<'k>(&mut self, key: &'k [u8], sizes: impl Fn() -> Sizes) -> Visited<'k> {
         let mut begin = self.query.prefix.len();
         for level in 1..=self.query.depth {
@@ -134,7 +142,8 @@ impl Listing<'_> {
                 return if is_listed { Visited::Key } else { Visited::Full };
             };
             let name = &key[..end];
-            // Folders are listed in ascending order, so a name that is not greater than the last one is listed already.
+            // Folders are listed in ascending order, so a name that is not greater than the last one is
+            // listed already.
             if self.parts.last().is_none_or(|last| last.name < name) && self.query.from <= name {
                 let folder = KeyRange::prefix(&Bytes::copy_from_slice(name));
                 let sizes = self.query.scope.sizes(self.index, &folder);
@@ -150,10 +159,11 @@ impl Listing<'_> {
         Visited::Key
     }
 
-    /// Guesses a folder for a key that has no separator after position `begin`. Returns the length of the folder's name.
+    /// Guesses a folder for a key that has no separator after position `begin`. Returns the length of the
+    /// folder's name.
     ///
-    /// A folder is a prefix, so it must be decided in the same way for all keys in it. Therefore the first key with that prefix
-    /// decides: it must have no separator left either, and must have the same boundary.
+    /// A folder is a prefix, so it must be decided in the same way for all keys in it. Therefore the first
+    /// key with that prefix decides: it must have no separator left either, and must have the same boundary.
     fn guess_folder(&self, key: &[u8], begin: usize) -> Option<usize> {
         if !self.query.guess_folders {
             return None;
@@ -178,7 +188,8 @@ impl Listing<'_> {
 
     /// Adds a part. False if there is no room for it.
     fn list(&mut self, name: &[u8], is_key: bool, sizes: Sizes) -> bool {
-        // A page must not end between a folder and a key of the same name, or the next page would list the folder again.
+        // A page must not end between a folder and a key of the same name, or the next page would list the
+        // folder again.
         let has_name_of_last = self.parts.last().is_some_and(|last| last.name == name);
         let name = Bytes::copy_from_slice(name);
         let is_full = self.parts.len() >= self.query.limit || self.bytes >= BYTES_PER_CALL;
@@ -202,8 +213,8 @@ enum Visited<'a> {
     Full,
 }
 
-/// The end of the folder that begins at `begin`, its separator included; none if the rest is the name of a key. Separators at
-/// its beginning belong to the name, as in `/registry/`.
+/// The end of the folder that begins at `begin`, its separator included; none if the rest is the name of a
+/// key. Separators at its beginning belong to the name, as in `/registry/`.
 fn folder_end(key: &[u8], begin: usize, separator: &[u8]) -> Option<usize> {
     let mut at = begin;
     while key[at..].starts_with(separator) {
@@ -213,7 +224,9 @@ fn folder_end(key: &[u8], begin: usize, separator: &[u8]) -> Option<usize> {
     Some(at + found + separator.len())
 }
 
-/// Returns the position at which a guessed folder of `key` could end, and how many keys must share that prefix. The folder ends after the first colon. Failing that, and only if the key has no separator at all, it ends after the first `-`, `_`, `.` or `|`, or between a word and a number.
+/// Returns the position at which a guessed folder of `key` could end, and how many keys must share that
+/// prefix. The folder ends after the first colon. Failing that, and only if the key has no separator at all,
+/// it ends after the first `-`, `_`, `.` or `|`, or between a word and a number.
 fn boundary(key: &[u8], begin: usize, separator: &[u8]) -> Option<(usize, usize)> {
     let name = &key[begin..];
     let after = |marks: &[u8]| (1..name.len()).find(|&at| marks.contains(&name[at])).map(|at| begin + at + 1);

@@ -14,7 +14,8 @@ pub struct VersionsQuery<'a> {
     pub before: i64,
     /// The size of a page, in versions. It is exceeded where a page would otherwise end within a transaction.
     pub limit: usize,
-    /// The approximate limit for the records of a page, in bytes. With `None`, no records are read, and the result comes from the index alone.
+    /// The approximate limit for the records of a page, in bytes. With `None`, no records are read, and the
+    /// result comes from the index alone.
     pub records: Option<usize>,
 }
 
@@ -50,7 +51,8 @@ impl Store {
     /// # Errors
     /// When the backend fails.
     pub fn versions(&self, query: &VersionsQuery<'_>) -> Result<Versions, ReadError> {
-        // The history and the view are read under one lock, so that a later compaction removes nothing from the view.
+        // The history and the view are read under one lock, so that a later compaction removes nothing from
+        // the view.
         let (current, compact, history, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, state.index.get(query.key).cloned(), self.shared.backend.view()?)

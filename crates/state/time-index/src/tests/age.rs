@@ -178,7 +178,8 @@ fn the_file_is_rewritten_when_long_but_not_per_gap() {
     assert!(matches!((write_after(60), write_after(1_000)), (Write::Append(_), Write::Replace(_))));
 }
 
-/// Three members crash, lose their files and share their samples, while one clock or all of them jump by hours or years.
+/// Three members crash, lose their files and share their samples, while one clock or all of them jump by
+/// hours or years.
 #[test]
 fn no_jump_of_a_clock_ages_a_revision() {
     testkit::seeds::each(0..300, |seed| {
@@ -207,7 +208,8 @@ fn no_jump_of_a_clock_ages_a_revision() {
             }
             for at in (0..3).filter(|at| time >= down_until[*at]) {
                 members[at].tick(BEGIN + time + offsets[at], revision);
-                // While two clocks disagree, their members observe each second under two times, and both can be inherited.
+                // While two clocks disagree, their members observe each second under two times, and both can
+                // be inherited.
                 let too_old = members[at].time_index.revision_ago(seconds(2 * time + 20));
                 assert_eq!(too_old, None, "at {time}: {:?}", members[at].time_index.map().samples());
             }

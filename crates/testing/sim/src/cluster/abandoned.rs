@@ -1,8 +1,9 @@
 //! Runs in which the clients of locks and elections time out, retry with the same lease, and give up.
 //!
 //! - Requests that end at a member without a leader leave no task there, and write nothing later.
-//! - Once faults have ended, a client whose every request failed has no key, except as `tests/reference.md` states. A client
-//!   that has got its lock still has it, no task is left, and every lease without renewals has ended in time.
+//! - Once faults have ended, a client whose every request failed has no key, except as `tests/reference.md`
+//!   states. A client that has got its lock still has it, no task is left, and every lease without renewals
+//!   has ended in time.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -29,7 +30,8 @@ use super::sim_thread::Thread;
 use super::world::World;
 use crate::Random;
 
-/// The clients that ask without a quorum, all at once beside slow disks, and during faults. Their leases outlast the run.
+/// The clients that ask without a quorum, all at once beside slow disks, and during faults. Their leases
+/// outlast the run.
 const WITHOUT_QUORUM: Range<usize> = 0..8;
 const AT_ONCE: Range<usize> = 8..40;
 const DURING_FAULTS: Range<usize> = 40..90;

@@ -1,8 +1,8 @@
-//! Clients of authentication: an administrator changes a user's password and permission, while that user logs in at one member
-//! and uses its tokens at others.
+//! Clients of authentication: an administrator changes a user's password and permission, while that user logs
+//! in at one member and uses its tokens at others.
 //!
-//! Each result must be right for some state of the user between the last entry that was applied anywhere when the request began,
-//! and the last one when it ended.
+//! Each result must be right for some state of the user between the last entry that was applied anywhere when
+//! the request began, and the last one when it ended.
 
 use std::time::Duration;
 
@@ -37,7 +37,8 @@ const KEY: Bytes = Bytes::from_static(b"secret");
 const PAUSE: Time = 500 * MILLISECOND;
 
 impl World {
-    /// Sends a random request to a random member. Once faults have ended, the user loses neither its permission nor its password.
+    /// Sends a random request to a random member. Once faults have ended, the user loses neither its
+    /// permission nor its password.
     pub(crate) fn step_authentication(&mut self) {
         if self.clients_stopped {
             return;
@@ -175,7 +176,8 @@ async fn use_token(thread: &Thread<'_>, writes: bool, healed: bool) -> Result<()
     Ok(())
 }
 
-/// Watches the user's key for some seconds. An event is sent only if the user may read the key then, or later.
+/// Watches the user's key for some seconds. An event is sent only if the user may read the key then, or
+/// later.
 async fn watch(thread: &Thread<'_>) -> Result<(), Error> {
     let token = thread.env(|env| env.logins.last().map(|login| login.token.clone()));
     let call = admit(thread, Method::Watch, Credentials { token, common_name: None }).await?;

@@ -1,9 +1,10 @@
 //! Runs in which leaders write backups to a store that fails, and are killed, cut off and replaced meanwhile.
 //!
-//! [`backup::run`] is the code that a server runs on a thread of its own. Here it is polled between events, and sees its member as
-//! it is then. The store responds late, with errors, with half of a list, or not at all. In every second run it is a directory,
-//! which is also unmounted, moved and read-only. Once faults have ended, the newest state must be in a backup, each earlier revision
-//! must be there or in a reported gap, and any moment that comes back must be what the members had.
+//! [`backup::run`] is the code that a server runs on a thread of its own. Here it is polled between events,
+//! and sees its member as it is then. The store responds late, with errors, with half of a list, or not at
+//! all. In every second run it is a directory, which is also unmounted, moved and read-only. Once faults have
+//! ended, the newest state must be in a backup, each earlier revision must be there or in a reported gap, and
+//! any moment that comes back must be what the members had.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -199,7 +200,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Polls the writer of each process that runs. Those of processes that have ended are dropped where they are.
+    /// Polls the writer of each process that runs. Those of processes that have ended are dropped where they
+    /// are.
     fn turn(&mut self, world: &mut World) -> Checked {
         let now = world.env.queue.now;
         let running: Vec<ProcessId> = world.up().into_iter().map(|at| world.env.process_on(at)).collect();
@@ -237,7 +239,8 @@ impl Backups {
         Ok(())
     }
 
-    /// The ranges of entries that can be restored, with their timelines. A leader whose log is too short begins a new timeline.
+    /// The ranges of entries that can be restored, with their timelines. A leader whose log is too short
+    /// begins a new timeline.
     fn ranges(&self) -> Result<Vec<(Id, u64, u64)>, Violation> {
         let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;
         let mut ranges = Vec::new();
@@ -258,10 +261,12 @@ impl Backups {
             && members.all(|member| member.shared().cluster.get().backups.location.is_some())
     }
 
-    /// The cluster has not begun anew beside the share, and each revision since the first backup can be restored or lies in a listed gap.
+    /// The cluster has not begun anew beside the share, and each revision since the first backup can be
+    /// restored or lies in a listed gap.
     fn check_gaps(&self) -> Checked {
         let strays = at_once(self.store.strays())?;
-        // A write that is on its way when the share goes may land beside it, but nothing follows such a write.
+        // A write that is on its way when the share goes may land beside it, but nothing follows such a
+        // write.
         let has_marker = strays.iter().any(|name| name.contains("/location/"));
         ensure!(!has_marker, "the cluster has begun anew beside the share: {strays:?}");
         let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;

@@ -21,8 +21,8 @@ pub(super) fn plan(seed: u64, members: usize) -> Plan {
     Plan { clients: 3, readers: 1, watchers: 1, think_time: SECOND / 4, ..Plan::quiet(seed, members) }
 }
 
-/// Every sync on every member lasts longer than an election timeout. The cluster must commit writes within a bound after
-/// a cold start and after each loss of its leader, and must keep a leader that works.
+/// Every sync on every member lasts longer than an election timeout. The cluster must commit writes within a
+/// bound after a cold start and after each loss of its leader, and must keep a leader that works.
 pub(crate) fn slow(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x510_d15c);
     let members = [1, 2, 3, 3, 3, 5][random.below(6) as usize];
@@ -31,7 +31,8 @@ pub(crate) fn slow(seed: u64) -> Checked {
     for machine in 0..members {
         world.env.sync_delay[machine] = fastest + random.below(fastest / 3);
     }
-    // An election and a write are four syncs in a row, each of which may wait for another. Split votes repeat some.
+    // An election and a write are four syncs in a row, each of which may wait for another. Split votes repeat
+    // some.
     let bound = 10 * SECOND + 24 * fastest;
     world.begin();
     world.expect_write_within(bound, "a cold start")?;
@@ -51,8 +52,8 @@ pub(crate) fn slow(seed: u64) -> Checked {
     world.settle()
 }
 
-/// A follower returns with an old image of its disk while another one lags. Once it knows of its loss, the leader fails and
-/// the follower may restart. No committed entry may be lost, and all members must catch up.
+/// A follower returns with an old image of its disk while another one lags. Once it knows of its loss, the
+/// leader fails and the follower may restart. No committed entry may be lost, and all members must catch up.
 pub(crate) fn rolled_back(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x01d_d15c);
     let members = [3, 3, 5][random.below(3) as usize];
@@ -84,7 +85,8 @@ pub(crate) fn rolled_back(seed: u64) -> Checked {
     world.settle()
 }
 
-/// A clone of a follower runs beside it, and messages reach now one and now the other. The original must recover.
+/// A clone of a follower runs beside it, and messages reach now one and now the other. The original must
+/// recover.
 pub(crate) fn cloned(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0xc10_4ed);
     let members = [3, 3, 5][random.below(3) as usize];
@@ -125,8 +127,8 @@ pub(crate) fn slow_everything(seed: u64) -> Checked {
     world.settle()
 }
 
-/// The hashes of one member, often the leader, differ from all others. The alarm must name that member and no other, and must
-/// end when the hashes agree again.
+/// The hashes of one member, often the leader, differ from all others. The alarm must name that member and no
+/// other, and must end when the hashes agree again.
 pub(crate) fn wrong_hashes(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x0bad_4a54);
     let members = [3, 3, 5][random.below(3) as usize];
@@ -180,8 +182,8 @@ impl World {
         Ok(())
     }
 
-    /// Starts the cluster, and copies the disk of a follower to [`SPARE`]. Returns the leader and the followers, that one
-    /// first.
+    /// Starts the cluster, and copies the disk of a follower to [`SPARE`]. Returns the leader and the
+    /// followers, that one first.
     fn start_and_copy_a_follower(&mut self, random: &mut Random) -> Result<(usize, Vec<usize>), Violation> {
         self.begin();
         self.until(6 * SECOND + random.below(4 * SECOND))?;
@@ -205,7 +207,8 @@ impl World {
         self.env.machines.insert(id, machine);
     }
 
-    /// Ends all faults. Every member must then vote and have the whole log, and the clients' history must be linearizable.
+    /// Ends all faults. Every member must then vote and have the whole log, and the clients' history must be
+    /// linearizable.
     pub(super) fn settle(&mut self) -> Checked {
         self.env.sync_delay.fill(0);
         self.run_for(10 * SECOND)?;

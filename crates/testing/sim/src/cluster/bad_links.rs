@@ -1,4 +1,5 @@
-//! A run with lasting faults of single links. All members must serve if one of them reaches all others, after few moves of the leadership.
+//! A run with lasting faults of single links. All members must serve if one of them reaches all others, after
+//! few moves of the leadership.
 
 use controllers::membership;
 

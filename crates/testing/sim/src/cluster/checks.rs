@@ -250,8 +250,8 @@ impl Checks {
         self.confs.range(..=index).nth_back(1).map_or(self.conf_at(index), |(_, conf)| conf)
     }
 
-    /// True if a restart from this machine's disk applies the last change of the configuration, whatever is lost of the
-    /// page cache.
+    /// True if a restart from this machine's disk applies the last change of the configuration, whatever is
+    /// lost of the page cache.
     pub(crate) fn knows_last_conf(&self, machine: usize) -> bool {
         let changed = self.confs.keys().next_back().copied().unwrap_or_default();
         let log = &self.durable[machine];
@@ -421,15 +421,16 @@ impl Checks {
         self.check_lease_end(id)
     }
 
-    /// The time that leases may lose between two times, since clocks jumped ahead. Time between two ticks of a leader
-    /// counts only up to a quarter of the shortest lease.
+    /// The time that leases may lose between two times, since clocks jumped ahead. Time between two ticks of
+    /// a leader counts only up to a quarter of the shortest lease.
     fn jumped(&self, from: Time, to: Time) -> Time {
         let longest = self.min_ttl as u64 * super::plan::SECOND / 4;
         let jumps = self.jumps.iter().filter(|(at, _)| (from..=to).contains(at));
         jumps.map(|(_, ahead)| longest.min(*ahead)).sum()
     }
 
-    /// The next leader continues from the last checkpoint, so no client may count on more time than that gives.
+    /// The next leader continues from the last checkpoint, so no client may count on more time than that
+    /// gives.
     fn check_checkpoint(&self, id: i64) -> Checked {
         let (Some((at, left)), Some((asked, span))) = (self.checkpoints.get(&id), self.promises.get(&id))
         else {
@@ -522,8 +523,8 @@ impl Checks {
             let copies = copies.flat_map(|(_, machines)| machines.map(|machine| &self.durable[machine]));
             copies.chain(self.log(*id, slots)).any(|log| log.holds(index, committed.term))
         };
-        // The quorum may be that of a configuration just before or after the one at the entry: a leader counts by the one
-        // that it has applied.
+        // The quorum may be that of a configuration just before or after the one at the entry: a leader
+        // counts by the one that it has applied.
         let quorum =
             |conf: &ConfState| conf.voters.iter().filter(|id| has(id)).count() > conf.voters.len() / 2;
         let mut confs =

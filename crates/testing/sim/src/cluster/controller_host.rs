@@ -106,7 +106,8 @@ impl ControllerState {
 /// The flags of the member on a machine. Only a machine that was started with `--join` has a name of its own.
 pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> ControllerSettings {
     let joins = name.is_some();
-    // Two of five members may lose their disks at once. They must return one by one even if the limit allows both.
+    // Two of five members may lose their disks at once. They must return one by one even if the limit allows
+    // both.
     let may_lose_two = plan.auto_promote && plan.members == 5;
     let max_learners = match &plan.etcd {
         // etcd logs every request for a learner.
@@ -160,7 +161,8 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> Contr
     }
 }
 
-/// The `repair.json` of a machine. The world exchanges the disk when a repair is granted, so nothing is renamed.
+/// The `repair.json` of a machine. The world exchanges the disk when a repair is granted, so nothing is
+/// renamed.
 #[derive(Clone, Default)]
 pub(crate) struct RecordFile(Rc<RefCell<RepairRecord>>);
 

@@ -1,6 +1,7 @@
 //! Runs in which one member has long had other keys than the rest, and nothing but a start compares them.
 //!
-//! In every run of the simulator, no healthy member may stop serving keys, and no alarm may be raised. Checked here:
+//! In every run of the simulator, no healthy member may stop serving keys, and no alarm may be raised.
+//! Checked here:
 //!
 //! - Without a majority the difference is known, and all members serve.
 //! - With one, the member serves no keys, writes no backups and does not lead, also after a restart alone.
@@ -22,7 +23,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     let lacks_majority = random.one_in(2);
     let mut plan = Plan { corrupt_check: Duration::ZERO, ..plan(seed, members) };
     if lacks_majority {
-        // A member that returns decides the difference only if it catches up from the log: a leader in doubt sends no snapshot.
+        // A member that returns decides the difference only if it catches up from the log: a leader in doubt
+        // sends no snapshot.
         plan.log_kept = u64::MAX;
     }
     let mut world = World::with_plan(plan, seed);
@@ -54,7 +56,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     }
     world.env.outvoted = world.env.wrong_hashes;
     world.run_for(30 * SECOND)?;
-    // A member stops comparing once a majority agrees with it, so it misses one that connects later. That one's own start decides.
+    // A member stops comparing once a majority agrees with it, so it misses one that connects later. That
+    // one's own start decides.
     let found = world.inspect(restarted, |thread| consistency_status(thread));
     let has_missed = found.is_some_and(|found| found.is_confirmed && found.differing.is_empty());
     if !lacks_majority && restarted != wrong && has_missed {

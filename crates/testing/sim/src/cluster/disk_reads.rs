@@ -1,4 +1,5 @@
-//! The threads that repeat the reads which have missed the caches. Anything may happen between a miss and its repetition.
+//! The threads that repeat the reads which have missed the caches. Anything may happen between a miss and its
+//! repetition.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +12,8 @@ use super::plan::{MILLISECOND, Time};
 use super::sim_thread::Thread;
 
 thread_local! {
-    /// The jobs that the running simulated thread has spawned. `service` spawns through a plain function, which knows no member.
+    /// The jobs that the running simulated thread has spawned. `service` spawns through a plain function,
+    /// which knows no member.
     static SPAWNED: RefCell<Vec<BlockingJob>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -74,7 +76,8 @@ impl Env {
 }
 
 impl Thread<'_> {
-    /// Gives the jobs that this thread has spawned to its member. It must be called before another thread runs.
+    /// Gives the jobs that this thread has spawned to its member. It must be called before another thread
+    /// runs.
     pub(crate) fn schedule_disk_reads(&self) {
         let reads = &self.member.disk_reads;
         for job in SPAWNED.take() {

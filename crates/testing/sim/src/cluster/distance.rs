@@ -1,7 +1,7 @@
 //! A run in which links and disks are slow for good, and the timeouts are as etcd advises for that.
 //!
-//! After some faults, every kind of request must complete at every member. A member that lags must then fill its link, and be
-//! sent little more than it lacks. So must a former leader whose log has diverged.
+//! After some faults, every kind of request must complete at every member. A member that lags must then fill
+//! its link, and be sent little more than it lacks. So must a former leader whose log has diverged.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -84,7 +84,8 @@ pub(crate) fn run(seed: u64) -> Checked {
 /// What was too slow, if anything. Unlike a [`Violation`], an election excuses it.
 type Late = Result<Option<String>, Violation>;
 
-/// Runs `step` with the leader's machine, and again if an election has interrupted it: a slow leader may hand over at any time.
+/// Runs `step` with the leader's machine, and again if an election has interrupted it: a slow leader may hand
+/// over at any time.
 fn under_one_leader(world: &mut World, step: fn(&mut World, usize) -> Late) -> Checked {
     for _ in 0..3 {
         let is_elected = run_until(world, 60 * SECOND, |world| world.agreed_leader().is_some())?;
@@ -162,8 +163,8 @@ fn catch_up(world: &mut World, leader: usize) -> Late {
     if is_committed { rejoin(world, leader, late) } else { Ok(Some("the others do not commit".to_owned())) }
 }
 
-/// The leader is cut off with uncommitted entries. The others write, and change their leader again, so that the last one does
-/// not know where the logs part.
+/// The leader is cut off with uncommitted entries. The others write, and change their leader again, so that
+/// the last one does not know where the logs part.
 fn diverge(world: &mut World, old: usize) -> Late {
     let others: Vec<_> = (0..world.env.plan.members).filter(|machine| *machine != old).collect();
     world.run_for(3 * SECOND)?;

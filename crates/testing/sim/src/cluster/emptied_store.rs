@@ -1,7 +1,9 @@
-//! Runs in which a client keeps the store empty: it writes a key, compacts, deletes the key, and compacts again.
+//! Runs in which a client keeps the store empty: it writes a key, compacts, deletes the key, and compacts
+//! again.
 //!
-//! The second compaction changes the hash of the store ([`mvcc::HashKv::is_ambiguous`]). It happens while a member compares itself
-//! with the others. As in every run, no healthy member may stop serving keys, and no alarm may be raised.
+//! The second compaction changes the hash of the store ([`mvcc::HashKv::is_ambiguous`]). It happens while a
+//! member compares itself with the others. As in every run, no healthy member may stop serving keys, and no
+//! alarm may be raised.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! A run in which machines without data start, stop and are cut off in any order beside the backups of their cluster, until an
-//! operator restores or retires these. They have `--join` or `--initial-cluster`.
+//! A run in which machines without data start, stop and are cut off in any order beside the backups of their
+//! cluster, until an operator restores or retires these. They have `--join` or `--initial-cluster`.
 //!
-//! The table of starts, the search, the check of the peers and the members are the shipped ones. The bucket is a model.
+//! The table of starts, the search, the check of the peers and the members are the shipped ones. The bucket
+//! is a model.
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|

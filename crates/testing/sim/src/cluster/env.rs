@@ -157,7 +157,8 @@ impl Env {
         1_700_000_000_000 + self.now() / 1000 + machine as u64 * 3_600_000
     }
 
-    /// The wall clock of a machine. Every start puts it ahead by two days, since a member is repaired once a day at most.
+    /// The wall clock of a machine. Every start puts it ahead by two days, since a member is repaired once a
+    /// day at most.
     pub(crate) fn unix_time(&self, machine: usize) -> i64 {
         (1_700_000_000 + self.now() / SECOND + self.starts[machine] * 2 * 86_400) as i64
     }

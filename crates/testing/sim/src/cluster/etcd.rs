@@ -1,7 +1,8 @@
 //! Members that stand for etcd in a mixed cluster, and the questions that the others ask them.
 //!
-//! Such a member runs the pipeline of Cairn, and differs where [`apply::UndecidedConfChanges`] says that etcd does: it logs every request for a learner,
-//! and refuses the entry by its own limit when it applies it. On the peer port it describes itself as etcd does.
+//! Such a member runs the pipeline of Cairn, and differs where [`apply::UndecidedConfChanges`] says that etcd
+//! does: it logs every request for a learner, and refuses the entry by its own limit when it applies it. On
+//! the peer port it describes itself as etcd does.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -101,7 +102,8 @@ impl Thread<'_> {
         let path = request.uri().path();
         let cluster = self.cluster();
         let mut response = Response::new(Bytes::new());
-        // Cairn responds to the probe as etcd does. It gets one if it has replaced etcd since the last request.
+        // Cairn responds to the probe as etcd does. It gets one if it has replaced etcd since the last
+        // request.
         if let Some(id) = path.strip_prefix(Route::Stream.path()) {
             let is_removed = cluster.removed.contains(&id.parse().expect("the ID of `removal_probe`"));
             *response.status_mut() = if is_removed { StatusCode::GONE } else { StatusCode::NOT_FOUND };

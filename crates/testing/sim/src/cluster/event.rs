@@ -1,4 +1,5 @@
-//! Events of the simulation. Every other part schedules or handles them, and none is needed to say what they are.
+//! Events of the simulation. Every other part schedules or handles them, and none is needed to say what they
+//! are.
 
 use bytes::Bytes;
 use http::{Request, Response};

@@ -1,7 +1,7 @@
 //! Runs the `async` tasks of a member on the simulated threads of its shards.
 //!
-//! A task lives on its thread's stack and borrows the [`Thread`], so shipped code that is generic over a trait calls the
-//! simulated member directly. Tasks are polled in the order in which they were woken.
+//! A task lives on its thread's stack and borrows the [`Thread`], so shipped code that is generic over a
+//! trait calls the simulated member directly. Tasks are polled in the order in which they were woken.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -82,7 +82,8 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Drop for Executor<'_> {
-    /// A lock's task spawns another one when it is dropped. That one would keep the member of an ended process in memory.
+    /// A lock's task spawns another one when it is dropped. That one would keep the member of an ended
+    /// process in memory.
     fn drop(&mut self) {
         self.tasks.clear();
         self.thread.shard().tasks.spawned.take();
@@ -155,8 +156,8 @@ impl Thread<'_> {
         async move { confirmed.await.unwrap_or(Err(Error::Stopped)) }
     }
 
-    /// Runs `handle` on the member of another machine, as a request to its peer port does. The network may lose the request or the
-    /// response. Returns `None` if no response arrives within `limit`.
+    /// Runs `handle` on the member of another machine, as a request to its peer port does. The network may
+    /// lose the request or the response. Returns `None` if no response arrives within `limit`.
     pub(crate) fn call_peer<T: Send + 'static>(
         &self,
         machine: usize,

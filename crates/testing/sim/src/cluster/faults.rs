@@ -258,8 +258,8 @@ impl FaultInjector<'_> {
         self.repair_after(lasts, Repair::Links(links));
     }
 
-    /// Splits the machines in two, or cuts links in one direction; or cuts one machine's outgoing links, and delays
-    /// what it receives.
+    /// Splits the machines in two, or cuts links in one direction; or cuts one machine's outgoing links, and
+    /// delays what it receives.
     fn partition(&mut self, one_way: bool, machine: usize, lasts: Time) {
         let alone = self.world.env.random.one_in(3);
         if alone && !one_way && self.world.env.random.one_in(2) {
@@ -290,8 +290,8 @@ impl FaultInjector<'_> {
         self.repair_after(lasts, Repair::Links(links));
     }
 
-    /// Delays the messages of a machine in both directions, then cuts its links. While delayed messages still arrive, the
-    /// others elect a leader, and some clients read at this machine.
+    /// Delays the messages of a machine in both directions, then cuts its links. While delayed messages still
+    /// arrive, the others elect a leader, and some clients read at this machine.
     fn isolate_slowly(&mut self, machine: usize, lasts: Time) {
         let outgoing = self.world.env.random.below(SECOND);
         let incoming = self.world.env.random.below(6 * SECOND);
@@ -307,8 +307,9 @@ impl FaultInjector<'_> {
         self.repair_after(soon, Repair::Cut(links, lasts));
     }
 
-    /// A machine takes long to apply an entry, and is cut off meanwhile. The others write so much that they release the
-    /// entries that it misses, so it gets a snapshot while older entries still wait to be applied.
+    /// A machine takes long to apply an entry, and is cut off meanwhile. The others write so much that they
+    /// release the entries that it misses, so it gets a snapshot while older entries still wait to be
+    /// applied.
     fn need_snapshot(&mut self, machine: usize) {
         self.world.env.apply_delay[machine] = 8 * SECOND + self.world.env.random.below(8 * SECOND);
         self.repair_after(3 * SECOND, Repair::SlowApply(machine));
@@ -347,7 +348,8 @@ impl FaultInjector<'_> {
         });
     }
 
-    /// Starts the machine of a member that the cluster has added. A hurried operator promotes it at once, if it is a learner.
+    /// Starts the machine of a member that the cluster has added. A hurried operator promotes it at once, if
+    /// it is a learner.
     pub(crate) fn start_added_member(&mut self, id: u64, machine: usize) {
         if self.world.slots[machine].identity.is_none() {
             self.world.slots[machine].identity =
@@ -389,8 +391,8 @@ impl FaultInjector<'_> {
 
     // ---- the end of faults ------------------------------------------------------------------
 
-    /// Cuts off one member after all faults have ended, while the others write much. It returns when nobody writes any
-    /// more. Returns false if the others would have no quorum.
+    /// Cuts off one member after all faults have ended, while the others write much. It returns when nobody
+    /// writes any more. Returns false if the others would have no quorum.
     pub(crate) fn isolate_one_member(&mut self) -> bool {
         let conf = self.world.env.checks.conf_at(self.world.env.checks.last());
         let runs = |id: &&raft::NodeId| {

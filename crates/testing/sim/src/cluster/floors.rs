@@ -1,6 +1,7 @@
 //! What the log says about tenants and compaction floors.
 //!
-//! The model keeps one floor for each user and only ever raises it. Every member must have these floors at every index.
+//! The model keeps one floor for each user and only ever raises it. Every member must have these floors at
+//! every index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use super::checks::{Checked, ensure};
 /// All users who read and compact. The first one never has a tenant.
 pub(crate) const USERS: [&str; 4] = [ROOT_USER, "bea", "cid", "dot"];
 
-/// Members take any longer time for this one, so that a floor that does not rise loses its hold on history within a run.
+/// Members take any longer time for this one, so that a floor that does not rise loses its hold on history
+/// within a run.
 pub(crate) const LONGEST_AGO: Duration = Duration::from_secs(20);
 
 /// How often a run has met the cases that floors are for.
@@ -115,7 +117,8 @@ impl FloorHistory {
         self.0.insert(index, floors);
     }
 
-    /// The state of a member after an entry has the floors of the model, and the tenancy that all others had then.
+    /// The state of a member after an entry has the floors of the model, and the tenancy that all others had
+    /// then.
     pub(crate) fn check(&mut self, id: u64, index: u64, shared: &Shared) -> Checked {
         let floors = self.0.range_mut(..=index).next_back().expect("there is one at 0").1;
         let tenancy = &shared.cluster.get().tenancy;

@@ -1,4 +1,5 @@
-//! A run in which machines bootstrap a cluster by themselves, lose disks or find them damaged, and must heal it.
+//! A run in which machines bootstrap a cluster by themselves, lose disks or find them damaged, and must heal
+//! it.
 
 use super::Plan;
 use super::applicants::Joining;
@@ -11,8 +12,8 @@ use crate::Random;
 /// How long all names may take to become voters once faults have ended.
 const HEALS_WITHIN: Time = 120 * SECOND;
 
-/// Starts machines that are all given the same `--join`, and injects faults. Once those have ended, every name must
-/// become a voter. Returns how many members were repaired.
+/// Starts machines that are all given the same `--join`, and injects faults. Once those have ended, every
+/// name must become a voter. Returns how many members were repaired.
 ///
 /// # Errors
 /// An invariant is broken.
@@ -41,8 +42,8 @@ pub(crate) fn run(seed: u64) -> Result<u64, Violation> {
     Ok(world.joining().repairs.granted)
 }
 
-/// In a healthy cluster of five, a machine starts with the name of a member that runs. Then two members lose their disks at once.
-/// The first machine must stay out, and the other two must return one after the other.
+/// In a healthy cluster of five, a machine starts with the name of a member that runs. Then two members lose
+/// their disks at once. The first machine must stay out, and the other two must return one after the other.
 pub(crate) fn replace_members(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x4e91_ace5);
     let founders = 5;

@@ -1,4 +1,5 @@
-//! Several clusters in one world. Each log has its own checks, and `Env` holds those of the machine that runs.
+//! Several clusters in one world. Each log has its own checks, and `Env` holds those of the machine that
+//! runs.
 
 use std::collections::BTreeMap;
 use std::mem::swap;
@@ -7,7 +8,8 @@ use super::checks::Checks;
 use super::member::min_ttl;
 use super::world::{MACHINES, World};
 
-/// The checks and the members of the logs that began in this world. The entry of the present one is a placeholder.
+/// The checks and the members of the logs that began in this world. The entry of the present one is a
+/// placeholder.
 #[derive(Default)]
 pub(crate) struct Histories {
     parked: Vec<(Checks, BTreeMap<u64, usize>)>,

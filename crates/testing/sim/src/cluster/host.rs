@@ -48,8 +48,8 @@ impl Host for Thread<'_> {
     /// Does nothing: `queue_messages` has sent them, and the network's delay covers this step.
     fn send_queued(&self) {}
 
-    /// No simulated member breaks the protocol. A removed one may go on sending for a while, and one whose disk was
-    /// copied may lack entries.
+    /// No simulated member breaks the protocol. A removed one may go on sending for a while, and one whose
+    /// disk was copied may lack entries.
     fn refused(&self, from: NodeId, why: Refusal) {
         let was_copied = || self.env(|env| env.checks.copied.is_some_and(|(id, _)| id == self.member.id));
         if why != Refusal::UnknownSender && !(why == Refusal::LostEntries && was_copied()) {
@@ -253,8 +253,8 @@ impl Thread<'_> {
         });
     }
 
-    /// When a new leader starts the clocks of leases, none has more time left than the last checkpoint before its term
-    /// says. There may be a later one by the next leader, which this one has not heard of yet.
+    /// When a new leader starts the clocks of leases, none has more time left than the last checkpoint before
+    /// its term says. There may be a later one by the next leader, which this one has not heard of yet.
     fn check_lease_clocks(&self) {
         let Some(index) = self.member.begins_term.take() else { return };
         let now = self.now();
@@ -287,8 +287,8 @@ impl Member {
         Ok(())
     }
 
-    /// A leader commits by counting copies of entries of its own term only (Raft paper, 5.4.2). A member that was elected
-    /// since the last call may have learned of older commits as a follower.
+    /// A leader commits by counting copies of entries of its own term only (Raft paper, 5.4.2). A member that
+    /// was elected since the last call may have learned of older commits as a follower.
     fn check_commit(&self, commit: u64) -> Checked {
         let status = self.engine.status();
         let term = status.is_leader().then(|| status.term());
@@ -337,7 +337,8 @@ impl Member {
         Ok(())
     }
 
-    /// Gives a peer's batcher something to do, sends the messages that are ready, and schedules the sending of the rest.
+    /// Gives a peer's batcher something to do, sends the messages that are ready, and schedules the sending
+    /// of the rest.
     pub(crate) fn with_batcher(
         &self,
         thread: &Thread<'_>,
@@ -377,8 +378,8 @@ impl Member {
             let link = env.network.link(self.process_id.0, machine);
             first = first.filter(|_| bytes == 0 || !link.drops_large).map(|at| link.queue_append(bytes, at));
         }
-        // A transport may deliver a message twice if raft ignores the second copy. Raft would append a proposal again, so
-        // the streams never send one twice.
+        // A transport may deliver a message twice if raft ignores the second copy. Raft would append a
+        // proposal again, so the streams never send one twice.
         if let Some(time) = second.filter(|_| !matches!(message.body, Body::Propose { .. })) {
             env.queue.at(
                 time,
@@ -397,8 +398,8 @@ impl Member {
         }
     }
 
-    /// A candidate's term and its vote for itself are durable before it asks for votes, or it could vote for another one
-    /// after a restart.
+    /// A candidate's term and its vote for itself are durable before it asks for votes, or it could vote for
+    /// another one after a restart.
     fn check_vote_request(&self, message: &Message, env: &Env) -> Checked {
         let durable = env.checks.durable[self.process_id.0].hard_state;
         ensure!(

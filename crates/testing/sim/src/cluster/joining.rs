@@ -1,16 +1,17 @@
-//! Machines that find their cluster by themselves: the messages between them, the faults that hit them, and what must
-//! hold meanwhile.
+//! Machines that find their cluster by themselves: the messages between them, the faults that hit them, and
+//! what must hold meanwhile.
 //!
-//! Nobody is a member at first. Each machine runs the code of `controllers::joining` over the simulated network until it has
-//! bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs the leader's part of that code.
-//! Disks are lost, damaged, or come back with old data, DNS resolves only some of the names, and
-//! one machine has the name of another.
+//! Nobody is a member at first. Each machine runs the code of `controllers::joining` over the simulated
+//! network until it has bootstrapped the cluster or joined it ([`super::applicants`]), and each member runs
+//! the leader's part of that code. Disks are lost, damaged, or come back with old data, DNS resolves only
+//! some of the names, and one machine has the name of another.
 //!
 //! Checked beside the invariants of [`super::checks`]:
 //!
 //! - No member starts twice without data. So there is one cluster, and no vote is forgotten.
 //! - After each change of the configuration a quorum of the voters has its data.
-//! - No machine is admitted beside a learner, or as the last change before a repair adds its own. A repair may begin beside a learner.
+//! - No machine is admitted beside a learner, or as the last change before a repair adds its own. A repair
+//!   may begin beside a learner.
 //!
 //! In runs of every kind a learner has most of the log before it is promoted.
 
@@ -358,7 +359,8 @@ impl JoinDriver<'_> {
         self.world.power_off(machine, power);
     }
 
-    /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known to be damaged.
+    /// Gives a machine an empty disk. Returns the old one if it had a member's data, and these are not known
+    /// to be damaged.
     pub(crate) fn remove_disk(&mut self, machine: usize) -> Option<RemovedDisk> {
         self.world.enter_history(machine);
         let is_damaged = self.world.env.damaged.remove(&machine).is_some();
@@ -463,7 +465,8 @@ impl JoinDriver<'_> {
                 self.world.repairs().check_roles(index, &conf)?;
                 continue;
             }
-            // A repair begins one change before it adds its learner, so that change may not have been an admission.
+            // A repair begins one change before it adds its learner, so that change may not have been an
+            // admission.
             let earlier = self.world.env.checks.conf_before_last_change(index - 1);
             let may_be_added = |id: &NodeId| {
                 self.is_repaired(*id) && before.learners.iter().all(|id| earlier.learners.contains(id))

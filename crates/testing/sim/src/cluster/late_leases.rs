@@ -1,4 +1,5 @@
-//! Runs that bound how late a lease expires beside blocked shards, and how late a renewal reaches a new leader.
+//! Runs that bound how late a lease expires beside blocked shards, and how late a renewal reaches a new
+//! leader.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,7 +21,8 @@ use crate::Random;
 
 const RENEWED: i64 = 1;
 
-/// How late a lease may end under one leader whose waits do not stop its clock: a wait, a tick, and two more to commit and apply the revocation.
+/// How late a lease may end under one leader whose waits do not stop its clock: a wait, a tick, and two more
+/// to commit and apply the revocation.
 pub(super) fn lateness(env: &Env) -> Time {
     env.shard_wait + 3 * env.plan.tick
 }
@@ -37,8 +39,9 @@ async fn renew(thread: &Thread<'_>) -> bool {
     matches!(serve(thread, ClientRequest::Renew(RENEWED)).await, Ok(ClientAnswer::Renewed(_)))
 }
 
-/// For a while each shard keeps waiting, never for so long that the leadership moves. Leases without renewals are late by that while at
-/// most, and one that is renewed whenever its shard runs stays, even if it is shorter than the waits.
+/// For a while each shard keeps waiting, never for so long that the leadership moves. Leases without renewals
+/// are late by that while at most, and one that is renewed whenever its shard runs stays, even if it is
+/// shorter than the waits.
 pub(crate) fn block_shards(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x5a4d);
     let members = [1, 3][seed as usize % 2];
@@ -75,7 +78,8 @@ pub(crate) fn block_shards(seed: u64) -> Checked {
     Ok(())
 }
 
-/// The leader falls silent while a follower forwards renewals. They succeed within two ticks of its knowing the next one.
+/// The leader falls silent while a follower forwards renewals. They succeed within two ticks of its knowing
+/// the next one.
 pub(crate) fn follow_the_leader(seed: u64) -> Checked {
     let mut world = World::with_plan(Plan::quiet(seed, [3, 5][seed as usize % 2]), seed);
     world.begin();

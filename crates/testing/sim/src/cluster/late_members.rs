@@ -1,4 +1,5 @@
-//! Runs in which a member returns after the others have gone on without it. A storm has these moments too, but rarely.
+//! Runs in which a member returns after the others have gone on without it. A storm has these moments too,
+//! but rarely.
 
 use controllers::membership;
 
@@ -10,8 +11,9 @@ use super::plan::{MILLISECOND, SECOND};
 use super::world::{LATE_RETURN, World};
 use crate::Random;
 
-/// A member with watchers misses so much that it needs a snapshot, after which no client writes. Its watchers must get all
-/// events. In half of the runs a learner is added just before, and the leader is slow to flush that change.
+/// A member with watchers misses so much that it needs a snapshot, after which no client writes. Its watchers
+/// must get all events. In half of the runs a learner is added just before, and the leader is slow to flush
+/// that change.
 pub(crate) fn return_with_a_snapshot(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x1a7e_5a95);
     let members = 5;
@@ -47,8 +49,8 @@ pub(crate) fn return_with_a_snapshot(seed: u64) -> Checked {
     world.verifier().check_final_state()
 }
 
-/// Leaders are paused until another one is elected, while clients renew leases. What a leader decides in the moment of its
-/// return must not shorten a lease.
+/// Leaders are paused until another one is elected, while clients renew leases. What a leader decides in the
+/// moment of its return must not shorten a lease.
 pub(crate) fn resume_deposed_leaders(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x00de_905e);
     let plan = Plan { lease_clients: 12, checkpoint: SECOND, ..Plan::quiet(seed, 3) };

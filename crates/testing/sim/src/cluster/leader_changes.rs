@@ -1,7 +1,8 @@
 //! Runs in which the leader changes every few seconds while a lease expires that nobody renews.
 //!
-//! Each new leader continues from the last checkpoint, so the lease must end soon after its time. A leader that transfers
-//! its leadership or stops writes checkpoints first; one that is killed has written the last ones some time before.
+//! Each new leader continues from the last checkpoint, so the lease must end soon after its time. A leader
+//! that transfers its leadership or stops writes checkpoints first; one that is killed has written the last
+//! ones some time before.
 
 use api::etcdserverpb::LeaseGrantRequest;
 
@@ -73,7 +74,8 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
         // Checkpoints are in whole seconds, rounded up, and reach the log a little later.
         latest += 3 * SECOND / 2;
         if change == Change::Kill {
-            // The last checkpoint is at most half as old as the leader's term; in the first term, half the TTL.
+            // The last checkpoint is at most half as old as the leader's term; in the first term, half the
+            // TTL.
             latest += SECOND + term_began.map_or(ttl * SECOND / 2, |began| (now - began) / 2);
         }
         world.change_leader(change, &mut random)?;
@@ -85,7 +87,8 @@ pub(crate) fn expire_a_lease(seed: u64) -> Checked {
     Ok(())
 }
 
-/// Pauses the leader of an idle cluster for three quarters of an election timeout, at random moments. It must stay.
+/// Pauses the leader of an idle cluster for three quarters of an election timeout, at random moments. It must
+/// stay.
 pub(crate) fn pause_an_idle_leader(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x1d1e);
     let plan = Plan { clients: 0, ..Plan::quiet(seed, 3) };
@@ -104,7 +107,8 @@ pub(crate) fn pause_an_idle_leader(seed: u64) -> Checked {
 }
 
 impl World {
-    /// Starts another term, perhaps of the same leader. Returns when its leader has started the clocks of leases.
+    /// Starts another term, perhaps of the same leader. Returns when its leader has started the clocks of
+    /// leases.
     fn change_leader(&mut self, change: Change, random: &mut Random) -> Checked {
         let Some(leader) = self.leader() else { return Ok(()) };
         let before = self.primary_term();

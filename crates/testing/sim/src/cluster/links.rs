@@ -5,8 +5,9 @@ use super::checks::{Violation, ensure};
 use super::plan::{MILLISECOND, SECOND, Time};
 use super::world::{Slot, World};
 
-/// Cuts links of a healthy cluster for a while, each from one machine to another. Returns the time from their return
-/// until all members follow one leader. Clients write all the time, and must get answers within ten seconds after that.
+/// Cuts links of a healthy cluster for a while, each from one machine to another. Returns the time from their
+/// return until all members follow one leader. Clients write all the time, and must get answers within ten
+/// seconds after that.
 ///
 /// # Errors
 /// A description of what was wrong, for example that there was no leader within ten election timeouts.

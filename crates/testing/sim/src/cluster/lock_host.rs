@@ -1,7 +1,7 @@
 //! A simulated member as the host of locks and elections.
 //!
-//! Their tasks outlive a canceled call, so they own their host, which must be `Send`. [`LockMember`] passes every call on to a
-//! detached [`Thread`]. A run never leaves its real thread, which [`SendWrapper`] asserts.
+//! Their tasks outlive a canceled call, so they own their host, which must be `Send`. [`LockMember`] passes
+//! every call on to a detached [`Thread`]. A run never leaves its real thread, which [`SendWrapper`] asserts.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

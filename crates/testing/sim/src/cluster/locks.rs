@@ -1,6 +1,7 @@
 //! Runs in which clients compete for a lock and in an election, while members and links fail.
 //!
-//! Calls are canceled at any moment, and a session may call at two members at once. Checked against the history of the keys:
+//! Calls are canceled at any moment, and a session may call at two members at once. Checked against the
+//! history of the keys:
 //!
 //! - A call returns only with the oldest key below its name, and observers see only such keys, in order.
 //! - The key of a call that has returned stays until its session releases it, or its lease ends.
@@ -211,7 +212,8 @@ pub(super) fn key_of(name: &Bytes, lease: i64) -> Bytes {
     [name, api::undo::lock_suffix(lease).as_bytes()].concat().into()
 }
 
-/// Locks with an even lease, and campaigns with an odd one. Returns the revision at which the holder's key was created.
+/// Locks with an even lease, and campaigns with an odd one. Returns the revision at which the holder's key
+/// was created.
 pub(super) async fn acquire(
     thread: &Thread<'_>,
     host: &Arc<LockMember>,

@@ -1,7 +1,9 @@
-//! A run in which many reads miss the caches and wait long for the disk, while members compact, restart and install snapshots.
+//! A run in which many reads miss the caches and wait long for the disk, while members compact, restart and
+//! install snapshots.
 //!
-//! A read must return the keys of one revision, whatever comes between its miss and its repetition. [`super::queries`] checks that, beside
-//! the usual clients and watchers. Every other run also has over a thousand long keys, which it deletes at once.
+//! A read must return the keys of one revision, whatever comes between its miss and its repetition.
+//! [`super::queries`] checks that, beside the usual clients and watchers. Every other run also has over a
+//! thousand long keys, which it deletes at once.
 
 use api::etcdserverpb::compare::TargetUnion;
 use api::etcdserverpb::request_op::Request;
@@ -90,7 +92,8 @@ fn keep_a_value() -> ClientRequest {
     ClientRequest::Txn(TxnRequest { compare: vec![exists], success, failure: Vec::new() })
 }
 
-/// Compares nearly all long keys, deletes them, and reads what is left. The model compares no ranges, so both branches are equal.
+/// Compares nearly all long keys, deletes them, and reads what is left. The model compares no ranges, so both
+/// branches are equal.
 fn delete_long_keys() -> ClientRequest {
     let key = long_key(3);
     let range_end = long_key(BATCHES * BATCH - 3);

@@ -1,7 +1,9 @@
-//! A run in which a leader that stands for etcd logs more learners than its limit allows, until Cairn replaces it.
+//! A run in which a leader that stands for etcd logs more learners than its limit allows, until Cairn
+//! replaces it.
 //!
-//! Every member must add exactly the learners that etcd has added: [`super::checks`] compares the outcome of each entry, and the members
-//! after it. That must hold with any limits while etcd responds, and with equal limits also while it is silent and the others restart.
+//! Every member must add exactly the learners that etcd has added: [`super::checks`] compares the outcome of
+//! each entry, and the members after it. That must hold with any limits while etcd responds, and with equal
+//! limits also while it is silent and the others restart.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -91,7 +93,8 @@ impl World {
         Err(Violation(format!("the preferred member does not lead{}", self.describe_members())))
     }
 
-    /// Asks etcd for a learner on a new machine. One that `starts` applies the earlier doubtful entries late, and may be promoted.
+    /// Asks etcd for a learner on a new machine. One that `starts` applies the earlier doubtful entries late,
+    /// and may be promoted.
     fn add_learner(&mut self, starts: bool) {
         let machine = self.unused_machine;
         self.unused_machine += 1;
@@ -107,7 +110,8 @@ impl World {
         }
     }
 
-    /// Stops etcd or cuts it off, about when the new entry is committed. The member on `cairn` may restart while it waits for a response.
+    /// Stops etcd or cuts it off, about when the new entry is committed. The member on `cairn` may restart
+    /// while it waits for a response.
     fn silence_etcd(&mut self, random: &mut Random, cairn: usize) -> Checked {
         self.run_for(random.below(150 * MILLISECOND))?;
         self.env.apply_delay.fill(0);
@@ -129,8 +133,8 @@ impl World {
         self.run_for(4 * SECOND)
     }
 
-    /// Cairn takes over from etcd, after a last learner. A member that was down meanwhile can ask only Cairn, and the others restart with
-    /// no etcd to ask again.
+    /// Cairn takes over from etcd, after a last learner. A member that was down meanwhile can ask only Cairn,
+    /// and the others restart with no etcd to ask again.
     fn replace_etcd(&mut self, random: &mut Random) -> Checked {
         self.await_etcd_as_leader()?;
         if random.one_in(2) {

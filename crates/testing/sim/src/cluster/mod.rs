@@ -1,16 +1,17 @@
 //! A cluster of whole members from one seed, and what must stay true of it.
 //!
 //! # Problem
-//! A cluster keeps its guarantees only if raft, the log, the state machine, the store, the watchers, the leases and the
-//! order in which all of them are driven do so together, while machines stop, clocks drift and networks fail. No list of
-//! tests names the histories in which they do not.
+//! A cluster keeps its guarantees only if raft, the log, the state machine, the store, the watchers, the
+//! leases and the order in which all of them are driven do so together, while machines stop, clocks drift and
+//! networks fail. No list of tests names the histories in which they do not.
 //!
 //! # Idea
-//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `service`, `controllers`,
-//! `engine`, and below it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A `World` takes the next event off a queue and
-//! gives it to the thread that handles it; new events go to the queue. Wherever a scheduler could suspend a real
-//! thread, a random number decides whether that happens. One seed decides everything: sizes, clients, faults, delays.
-//! So a run can be repeated, and its trace, a hash of everything that happened, shows whether it was the same.
+//! The shipping pipeline runs here on simulated threads, with a simulated clock, network and disk: `service`,
+//! `controllers`, `engine`, and below it `wal`, `apply`, `backend` with redb, `mvcc`, `lease`, `watch`. A
+//! `World` takes the next event off a queue and gives it to the thread that handles it; new events go to the
+//! queue. Wherever a scheduler could suspend a real thread, a random number decides whether that happens. One
+//! seed decides everything: sizes, clients, faults, delays. So a run can be repeated, and its trace, a hash
+//! of everything that happened, shows whether it was the same.
 //!
 //! ```text
 //!   clients, watchers, lease clients ─────► members ──messages──► network ──► members
@@ -19,8 +20,8 @@
 //!                                            └──entries──► machine, store, hub
 //! ```
 //!
-//! Each run begins with [`Fault`]s. Then a majority is healthy and must make progress. Then clients stop, and all
-//! members are compared.
+//! Each run begins with [`Fault`]s. Then a majority is healthy and must make progress. Then clients stop, and
+//! all members are compared.
 //!
 //! | checked | how |
 //! |---|---|
@@ -87,15 +88,16 @@
 //!
 //! # The faults
 //!
-//! A run is a storm of at least six kinds of faults out of 30 (links, disks, clocks, processes, membership), then a quiet phase
-//! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
-//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication,
-//! and in a quarter reads miss the caches.
+//! A run is a storm of at least six kinds of faults out of 30 (links, disks, clocks, processes, membership),
+//! then a quiet phase in which a majority must make progress. A third of the faults hits the leader, a third
+//! the machine that was hit last. In half of the runs one member misses the end and returns when nobody
+//! writes any more. A third of the runs has authentication, and in a quarter reads miss the caches.
 //!
-//! Each seed then runs over distance and over bad links, and one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
+//! Each seed then runs over distance and over bad links, and one of the other [`scenarios`], in turn.
+//! `cargo sim only NAME SEED` runs one alone.
 //!
-//! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
-//! other waits for ever.
+//! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that
+//! the removal is committed, the other waits for ever.
 
 mod abandoned;
 mod applicants;
@@ -222,7 +224,8 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
     SCENARIOS.iter().map(|(name, _)| *name)
 }
 
-/// Runs the storm of a seed, its runs over distance and bad links, and then one of the other scenarios. Returns the report of the storm.
+/// Runs the storm of a seed, its runs over distance and bad links, and then one of the other scenarios.
+/// Returns the report of the storm.
 ///
 /// # Errors
 /// A description of what was wrong.
@@ -252,8 +255,8 @@ pub fn run_scenario(name: &str, seed: u64) -> Result<(), String> {
     describe_failure(|| run(seed)).map_err(|error| format!("{name}: {error}"))
 }
 
-/// Runs only the part of a history in which machines find their cluster by themselves, and lose disks. Returns how many members
-/// were repaired.
+/// Runs only the part of a history in which machines find their cluster by themselves, and lose disks.
+/// Returns how many members were repaired.
 ///
 /// # Errors
 /// A description of what was wrong.

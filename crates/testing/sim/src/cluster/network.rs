@@ -111,8 +111,8 @@ impl Link {
         *self = Link { line: self.line, ..Link::default() };
     }
 
-    /// When an append of so many bytes arrives, which without a limit would arrive `at`. Appends have a stream of their own, so
-    /// they keep their order, and other messages overtake them.
+    /// When an append of so many bytes arrives, which without a limit would arrive `at`. Appends have a
+    /// stream of their own, so they keep their order, and other messages overtake them.
     pub(crate) fn queue_append(&mut self, bytes: u64, at: Time) -> Time {
         let line = &mut self.line;
         if line.bytes_per_second == 0 {

@@ -1,4 +1,5 @@
-//! Runs in which an operator empties, restores and reboots the machines of `--join`, runs them alone, and promotes a standby.
+//! Runs in which an operator empties, restores and reboots the machines of `--join`, runs them alone, and
+//! promotes a standby.
 //!
 //! A restore or a promotion is a new log of one member here, with the origin that the real one writes.
 //!
@@ -79,7 +80,8 @@ pub(crate) fn mistakes(seed: u64) -> Checked {
     world.empty_the_others()
 }
 
-/// A restored member serves and is killed, and then boots at about the same time as two that were not emptied.
+/// A restored member serves and is killed, and then boots at about the same time as two that were not
+/// emptied.
 pub(crate) fn incomplete_restore(seed: u64) -> Checked {
     let mut world = founded(seed)?;
     world.stop_all();
@@ -111,8 +113,8 @@ pub(crate) fn growth(seed: u64) -> Checked {
     world.empty_the_others()
 }
 
-/// A standby is cut off, and is promoted while any number of the members is down. The members return or keep running, before or after
-/// the link returns. In the end the operator may prefer the old cluster.
+/// A standby is cut off, and is promoted while any number of the members is down. The members return or keep
+/// running, before or after the link returns. In the end the operator may prefer the old cluster.
 pub(crate) fn failover(seed: u64) -> Checked {
     let mut world = founded(seed)?;
     for machine in 0..SIZE {

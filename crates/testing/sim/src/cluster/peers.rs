@@ -38,7 +38,8 @@ impl Member {
 }
 
 impl Thread<'_> {
-    /// Judges a process that wants to reach the member `to`. As on a real stream, one that was admitted stays so until it is removed.
+    /// Judges a process that wants to reach the member `to`. As on a real stream, one that was admitted stays
+    /// so until it is removed.
     pub(crate) fn admit_stream(&self, sender: ProcessId, to: u64) -> Result<(), Refusal> {
         let member = &self.member;
         let (from, now) = self.env(|env| (env.headers[&sender].id, env.now()));
@@ -67,7 +68,8 @@ impl Thread<'_> {
         Ok(())
     }
 
-    /// Whether the peer protocol passes this message on to Raft. A removed leader may still name its successor.
+    /// Whether the peer protocol passes this message on to Raft. A removed leader may still name its
+    /// successor.
     pub(crate) fn admit_message(&self, sender: ProcessId, message: &Message) -> bool {
         match self.admit_stream(sender, message.to.0) {
             Err(Refusal::Removed) => message.body == Body::TransferLeader && message.to.0 == self.member.id,

@@ -72,7 +72,8 @@ impl WakeFlag {
     }
 }
 
-/// Wakes futures in the order in which they began to wait. A `watch` channel of tokio wakes its receivers in a random order.
+/// Wakes futures in the order in which they began to wait. A `watch` channel of tokio wakes its receivers in
+/// a random order.
 #[derive(Debug, Default)]
 pub(crate) struct WakeInOrder(Mutex<Vec<Waker>>);
 

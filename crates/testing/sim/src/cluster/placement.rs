@@ -1,5 +1,5 @@
-//! A run in which a minority of the members is 80 ms away. The leadership must avoid them unless the operator wants it there, and
-//! no request may fail when it moves.
+//! A run in which a minority of the members is 80 ms away. The leadership must avoid them unless the operator
+//! wants it there, and no request may fail when it moves.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -52,7 +52,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     far_leader_stays(world, "move-leader")
 }
 
-/// Only some members have the key of the backups, and they may be far away or not preferred. One of them must lead while it runs.
+/// Only some members have the key of the backups, and they may be far away or not preferred. One of them must
+/// lead while it runs.
 pub(crate) fn follow_key(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x0ba0_0ce7);
     let members = random.pick(&[3, 3, 5]);

@@ -174,7 +174,8 @@ pub struct Plan {
     pub compression: u64,
     /// Authentication is enabled early in the run.
     pub authentication: bool,
-    /// Members keep history, and tenants compact and read it. They enable authentication, so `authentication` must be false.
+    /// Members keep history, and tenants compact and read it. They enable authentication, so `authentication`
+    /// must be false.
     pub tenants: bool,
     /// A small `--quota-backend-bytes`. History is then kept until space is short.
     pub quota: Option<i64>,
@@ -182,9 +183,11 @@ pub struct Plan {
     pub preferred_leaders: Vec<usize>,
     /// The machines with `--backup-key-file`.
     pub key_holders: Vec<usize>,
-    /// If true, a former leader always counts as connected, so members wait for the proposals that it passes on.
+    /// If true, a former leader always counts as connected, so members wait for the proposals that it passes
+    /// on.
     pub stays_connected: bool,
-    /// Whether members judge their links. Otherwise all count as good, so that the leader stays in a partition.
+    /// Whether members judge their links. Otherwise all count as good, so that the leader stays in a
+    /// partition.
     pub probes_links: bool,
     /// Without it, the caches have every page.
     pub misses: Option<Misses>,

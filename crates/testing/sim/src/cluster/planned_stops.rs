@@ -1,7 +1,8 @@
 //! A run in which all members get SIGTERM, in any order and at any pace, while clients write at all of them.
 //!
-//! A stop takes the steps of the server's. Afterwards the newest state of the backups has all that was acknowledged, by hand and
-//! unattended. If the store is unreachable, each stop ends in its time, and reports the revisions that its member could not save.
+//! A stop takes the steps of the server's. Afterwards the newest state of the backups has all that was
+//! acknowledged, by hand and unattended. If the store is unreachable, each stop ends in its time, and reports
+//! the revisions that its member could not save.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -160,7 +161,8 @@ impl Run {
 
     fn check(&mut self, was_unreachable: bool) -> Checked {
         let acknowledged = self.clients.iter().map(|clients| clients.acknowledged.get()).max().unwrap_or(0);
-        // An outage may begin between an increment and its manifest. The operator is then asked to name the last state.
+        // An outage may begin between an increment and its manifest. The operator is then asked to name the
+        // last state.
         let catalog = at_once(Catalog::load(&self.backups.archive))?.map_err(unrestorable)?;
         let last = catalog.timelines().last().map(|timeline| Until::Entry(timeline.last().index));
         let until = last.filter(|_| was_unreachable).unwrap_or(Until::Newest);

@@ -1,4 +1,5 @@
-//! Ranges with all their options and read-only transactions, each compared with the model at the revision of its response.
+//! Ranges with all their options and read-only transactions, each compared with the model at the revision of
+//! its response.
 
 use std::time::Duration;
 
@@ -45,8 +46,8 @@ pub(crate) async fn query(thread: &Thread<'_>, keys: (Bytes, Bytes), seed: u64) 
     thread.env(|env| env.check(checked));
 }
 
-/// Reads serializably at the newest revision that any member has applied. That is no future revision, unless the
-/// member of `thread` has waited an election timeout for a leader.
+/// Reads serializably at the newest revision that any member has applied. That is no future revision, unless
+/// the member of `thread` has waited an election timeout for a leader.
 pub(crate) async fn query_fresh_revision(thread: &Thread<'_>, (key, range_end): (Bytes, Bytes), seed: u64) {
     let (revision, election_timeout) = thread.env(|env| (env.checks.revision(), env.plan.election_timeout()));
     let request = RangeRequest { key, range_end, revision, serializable: true, ..RangeRequest::default() };

@@ -1,5 +1,6 @@
-//! A run with a small database, in which clients reach each limit in turn, through any member: the quota of a tenant, its write
-//! rate, its share of old versions, the room for kept history, and the quota of the database.
+//! A run with a small database, in which clients reach each limit in turn, through any member: the quota of a
+//! tenant, its write rate, its share of old versions, the room for kept history, and the quota of the
+//! database.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -41,7 +42,8 @@ enum Step {
     /// Sets the tenant with this name and write rate.
     SetTenant(&'static str, usize),
     Put(String, usize),
-    /// A put that waits for the write rate, while a second one arrives so much later. The outcome is that of the first.
+    /// A put that waits for the write rate, while a second one arrives so much later. The outcome is that of
+    /// the first.
     Race(Duration),
     DeletePrefix(&'static str),
     Compact(i64),

@@ -1,15 +1,15 @@
 //! Damaged members that ask for their repair, and a run in which two faults come at once.
 //!
-//! Damaged machines and their leaders run [`controllers::repair`] over the simulated network.
-//! Damage either stops a member or lets it run on. Beside that the operator removes a member whose
-//! machine then asks to return, a copy of a member's directory asks in its name, and a learner is meant to remain one.
+//! Damaged machines and their leaders run [`controllers::repair`] over the simulated network. Damage either
+//! stops a member or lets it run on. Beside that the operator removes a member whose machine then asks to
+//! return, a copy of a member's directory asks in its name, and a learner is meant to remain one.
 //!
 //! Checked beside the invariants of [`super::checks`] and [`super::joining`]:
 //!
 //! - At most one voter is missing for a repair, and the learner never votes.
 //! - A removed member and a copy are never granted a repair, and no other member is locked out.
-//! - Once faults have ended every member is repaired, unless the undamaged voters are no quorum. Then the alarm names exactly
-//!   the damaged members, and clients are served all the same.
+//! - Once faults have ended every member is repaired, unless the undamaged voters are no quorum. Then the
+//!   alarm names exactly the damaged members, and clients are served all the same.
 
 use std::collections::BTreeSet;
 
@@ -81,8 +81,8 @@ pub(crate) fn run(seed: u64) -> Result<RepairCounts, Violation> {
     Ok(RepairCounts { blocked, ..world.joining().repairs })
 }
 
-/// A bit flips in the store or the WAL of a running member, in data that no request reads. The scrub must find it, and the member
-/// must be repaired.
+/// A bit flips in the store or the WAL of a running member, in data that no request reads. The scrub must
+/// find it, and the member must be repaired.
 pub(crate) fn cold_damage(seed: u64) -> Checked {
     const VALUE: &[u8] = b"a value that is never read";
     let mut random = Random::new(seed ^ 0xc01d);
@@ -178,7 +178,8 @@ impl RepairDriver<'_> {
         })
     }
 
-    /// A damaged process exits, and is started again. With `--auto-promote` the operator deletes its data before.
+    /// A damaged process exits, and is started again. With `--auto-promote` the operator deletes its data
+    /// before.
     pub(crate) fn exit_unrepaired(&mut self, machine: usize) {
         if self.world.env.plan.auto_promote {
             self.world.joins().remove_disk(machine);
@@ -234,7 +235,8 @@ impl RepairDriver<'_> {
         }
     }
 
-    /// The machine of a member that the operator has removed is started once more, and finds its data damaged.
+    /// The machine of a member that the operator has removed is started once more, and finds its data
+    /// damaged.
     pub(crate) fn return_after_removal(&mut self, machine: usize) {
         let id = self.world.slots[machine].identity.as_ref().map(|identity| identity.id);
         if let Some(id) = id.filter(|_| self.world.joining().locked_out.insert(machine)) {
@@ -316,7 +318,8 @@ impl RepairDriver<'_> {
         Ok(())
     }
 
-    /// True if no repair is in progress or can begin, and the alarm names exactly the members that are still damaged.
+    /// True if no repair is in progress or can begin, and the alarm names exactly the members that are still
+    /// damaged.
     fn repairs_have_settled(&mut self) -> bool {
         let damaged = self.damaged_members();
         let Joining { founders, dismissed, .. } = *self.world.joining();

@@ -1,7 +1,9 @@
-//! A run in which machines with `--join` and `--restore-if-empty` start, stop and are cut off in any order, and lose all disks twice.
+//! A run in which machines with `--join` and `--restore-if-empty` start, stop and are cut off in any order,
+//! and lose all disks twice.
 //!
-//! The table of starts, the search and the members are the shipped ones. The bucket is a model: it has backups once a cluster has
-//! served, and reading it takes seconds and often fails. A restore is that of [`super::operator`].
+//! The table of starts, the search and the members are the shipped ones. The bucket is a model: it has
+//! backups once a cluster has served, and reading it takes seconds and often fails. A restore is that of
+//! [`super::operator`].
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|
@@ -39,7 +41,8 @@ pub(crate) fn run(seed: u64) -> Checked {
 }
 
 impl World {
-    /// Starts, stops and cuts off machines, and then runs all until they vote. `log` is the first one that any disk has had.
+    /// Starts, stops and cuts off machines, and then runs all until they vote. `log` is the first one that
+    /// any disk has had.
     fn start_in_any_order(&mut self, log: &mut Option<usize>) -> Checked {
         for _ in 0..20 {
             let machine: usize = self.env.random.below(SIZE);

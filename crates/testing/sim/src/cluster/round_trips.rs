@@ -1,5 +1,5 @@
-//! A run that counts round trips: with three voters, each request at each member needs one, also beside other clients.
-//! While an append is stuck, a read needs at most a tick and two round trips more.
+//! A run that counts round trips: with three voters, each request at each member needs one, also beside other
+//! clients. While an append is stuck, a read needs at most a tick and two round trips more.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,7 +28,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     for machine in 0..3 {
         let results = Rc::new(RefCell::new(Vec::new()));
         let id = 1_000 + machine as i64;
-        // Each with its round trips. A leader that does not know a lease, or not yet, needs a round of its own.
+        // Each with its round trips. A leader that does not know a lease, or not yet, needs a round of its
+        // own.
         let requests = [
             (ClientRequest::Grant(LeaseGrantRequest { id, ttl: 60 }), 1),
             (ClientRequest::Renew(id), 2),

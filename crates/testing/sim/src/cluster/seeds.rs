@@ -1,4 +1,5 @@
-//! Runs of many seeds on several threads, with a summary; and a search for each planted bug, in a process of its own.
+//! Runs of many seeds on several threads, with a summary; and a search for each planted bug, in a process of
+//! its own.
 
 use std::fmt;
 use std::time::Duration;
@@ -66,9 +67,9 @@ pub fn run(bounds: Bounds) -> Summary {
 /// Planted bugs that whole clusters show, each with the scenario that finds it and with what it does.
 /// [`crate::core`] has those that raft alone shows.
 ///
-/// `renew-in-any-term` is not among them, since no client can notice it. A client counts from its request, and each
-/// later term begins after that, with all of the lease's time by the log. So the lease outlives the promise, whichever
-/// leader renewed it. The tests of `lease` check the rule itself.
+/// `renew-in-any-term` is not among them, since no client can notice it. A client counts from its request,
+/// and each later term begins after that, with all of the lease's time by the log. So the lease outlives the
+/// promise, whichever leader renewed it. The tests of `lease` check the rule itself.
 #[rustfmt::skip]
 pub const PLANTED: &[(&str, &str, &str)] = &[
     ("skip-fsync", "storm", "the log is not synced"),
@@ -213,7 +214,8 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("etcd-decision-unflushed", "beside-etcd", "a crash loses the decision on a learner, and no etcd is left to ask"),
 ];
 
-/// Searches for every planted bug, or only one, for at most so many seconds each. Returns true if all were found.
+/// Searches for every planted bug, or only one, for at most so many seconds each. Returns true if all were
+/// found.
 pub fn planted(only: Option<&str>, seconds: u64) -> bool {
     let seconds = seconds.to_string();
     let bugs = PLANTED

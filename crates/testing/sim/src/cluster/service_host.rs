@@ -35,7 +35,8 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
 }
 
 impl Thread<'_> {
-    /// Runs `handle` on the member that this one takes for the leader. `None` if there is none, or it does not respond.
+    /// Runs `handle` on the member that this one takes for the leader. `None` if there is none, or it does
+    /// not respond.
     fn call_leader<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -129,7 +130,8 @@ impl ServiceHost for Thread<'_> {
         std::future::pending()
     }
 
-    /// The compactor's thread polls for work, and no client checks that a physical compaction has freed space.
+    /// The compactor's thread polls for work, and no client checks that a physical compaction has freed
+    /// space.
     fn remove_compacted(&self, _revision: i64, _physical: bool) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

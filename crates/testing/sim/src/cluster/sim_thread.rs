@@ -1,8 +1,8 @@
 //! Threads that run one at a time, and may be suspended wherever a scheduler could suspend real ones.
 //!
-//! Each has a stack of its own. It runs until it has no task, or until the code that it runs allows another thread to
-//! overtake it ([`engine::Host::pause`]) and chance decides so. Then it sleeps for a while and keeps its locks, as a
-//! thread does that loses its processor.
+//! Each has a stack of its own. It runs until it has no task, or until the code that it runs allows another
+//! thread to overtake it ([`engine::Host::pause`]) and chance decides so. Then it sleeps for a while and
+//! keeps its locks, as a thread does that loses its processor.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -1,12 +1,13 @@
-//! Kept history and tenants: members ask for another `--keep-history` at each start, an administrator changes tenants and their
-//! users, and those users compact and read old revisions at any member.
+//! Kept history and tenants: members ask for another `--keep-history` at each start, an administrator changes
+//! tenants and their users, and those users compact and read old revisions at any member.
 //!
 //! Checked against [`super::floors`]:
 //!
-//! - A read succeeds only at or above its caller's floor when it began, and returns the version of its revision. For a watch and a
-//!   serializable range that is the floor at their member.
+//! - A read succeeds only at or above its caller's floor when it began, and returns the version of its
+//!   revision. For a watch and a serializable range that is the floor at their member.
 //! - A read or a compaction is refused only because of its caller's own floor.
-//! - A member's own compaction passes no floor before [`LONGEST_AGO`], never the highest, and keeps `--keep-history`.
+//! - A member's own compaction passes no floor before [`LONGEST_AGO`], never the highest, and keeps
+//!   `--keep-history`.
 
 use std::time::Duration;
 
@@ -110,7 +111,8 @@ async fn enable(thread: &Thread<'_>) -> Result<(), Error> {
     users::enable(thread, &call, AuthEnableRequest {}).await.map(drop)
 }
 
-/// Removes one of two tenants, or sets it with this user, with none in place of root, or with the one that it has.
+/// Removes one of two tenants, or sets it with this user, with none in place of root, or with the one that it
+/// has.
 async fn change_tenant(thread: &Thread<'_>, user: &str) -> Result<(), Error> {
     let request = thread.env(|Env { random, .. }| {
         let name = format!("t{}", random.below(2));

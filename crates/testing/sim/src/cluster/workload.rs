@@ -1,4 +1,5 @@
-//! Random requests of clients that read and write, and their form in the history that is checked for linearizability.
+//! Random requests of clients that read and write, and their form in the history that is checked for
+//! linearizability.
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request as Op;
@@ -18,7 +19,8 @@ const KEYS: u64 = 7;
 const FIRST: &[u8] = b"k";
 const END: &[u8] = b"l";
 
-/// What most values share. It is shorter only with a dictionary, which a member trains after about 64 of them.
+/// What most values share. It is shorter only with a dictionary, which a member trains after about 64 of
+/// them.
 const COMMON: &[u8] = b" apiVersion: v1, kind: Pod, metadata: {namespace: default, labels: {app: web}}, spec: {restartPolicy: Always, \
     containers: [{image: registry.example/nginx}]}, status: {qosClass: Burstable}";
 

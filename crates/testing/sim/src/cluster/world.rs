@@ -253,7 +253,8 @@ impl World {
         self.run_thread(machine, name)
     }
 
-    /// Ends a member that has found another cluster. Without an operator, only the old disk of a replaced member can do that.
+    /// Ends a member that has found another cluster. Without an operator, only the old disk of a replaced
+    /// member can do that.
     fn give_way(&mut self, machine: usize, reason: &str) -> Checked {
         if self.has_histories() {
             self.check_stop(machine, reason)?;
@@ -424,7 +425,8 @@ impl World {
         let start = || {
             let member = Rc::new(Member::start(disk, process_id, &identity, clock, first_unsynced, env)?);
             if damaged {
-                // The checks must know at once whether the damage matters. `cold_damage` waits for the scrub instead.
+                // The checks must know at once whether the damage matters. `cold_damage` waits for the scrub
+                // instead.
                 let checked = member.scrubber.borrow().check_all(&Thread::of_world(&member, None));
                 checked.map_err(|error| Halt::Stopped(error.to_string()))?;
             }

@@ -126,8 +126,8 @@ impl Checker {
         }
     }
 
-    /// Votes and acknowledgements are sent only when what they say is durable. One sync can cover several writes, so the
-    /// disk may already have a later term. Then the member can forget neither.
+    /// Votes and acknowledgements are sent only when what they say is durable. One sync can cover several
+    /// writes, so the disk may already have a later term. Then the member can forget neither.
     pub(crate) fn check_message(&mut self, member: &Member, message: &Message) {
         let disk = &member.disk;
         let HardState { term, vote, .. } = disk.hard_state;

@@ -76,8 +76,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// A member whose log begins with one configuration entry for each of the `founders`, as etcd's does. With none it is
-    /// to join a cluster.
+    /// A member whose log begins with one configuration entry for each of the `founders`, as etcd's does.
+    /// With none it is to join a cluster.
     pub(crate) fn new(id: NodeId, founders: u64, limits_seed: u64, tick: u64) -> Member {
         let bootstrap_entry = |node| {
             let change = Change { kind: ChangeKind::AddNode, node: NodeId(node) };
@@ -124,8 +124,8 @@ impl Member {
         config.limits.snapshot_ticks = 50;
         self.incarnation += 1;
         self.inbox = Inbox::default();
-        // A snapshot in the log that the machine had not installed is installed now. Its body was durable before its
-        // record.
+        // A snapshot in the log that the machine had not installed is installed now. Its body was durable
+        // before its record.
         self.machine = self.flushed.clone();
         if self.disk.snapshot.index > self.machine.applied {
             let body = self.disk.body.as_ref().expect("the body of a snapshot is durable before its record");
@@ -235,7 +235,8 @@ impl Member {
         Some(change)
     }
 
-    /// Makes the state of the machine durable. With `release` the log before it is deleted; true if there was one.
+    /// Makes the state of the machine durable. With `release` the log before it is deleted; true if there was
+    /// one.
     pub(crate) fn flush(&mut self, release: bool) -> bool {
         self.flushed = self.machine.clone();
         let Machine { applied: index, term, .. } = self.flushed;
@@ -246,8 +247,8 @@ impl Member {
         released
     }
 
-    /// Loses unsynced writes, except for some of the first ones and perhaps a part of the next one. Returns true for a torn
-    /// write, and true if a write was lost that needed no sync to be acknowledged.
+    /// Loses unsynced writes, except for some of the first ones and perhaps a part of the next one. Returns
+    /// true for a torn write, and true if a write was lost that needed no sync to be acknowledged.
     pub(crate) fn crash(&mut self, chance: u64) -> (bool, bool) {
         let lost = if chance & 0x200 != 0 { self.unsynced_state.take() } else { None };
         if let Some(state) = self.unsynced_state.take() {
@@ -317,7 +318,8 @@ impl Disk {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Reads entries for a member that is behind, and the term before them. There are none if they have been released.
+    /// Reads entries for a member that is behind, and the term before them. There are none if they have been
+    /// released.
     pub(crate) fn read(&self, read: LogRead) -> (Term, Vec<Entry>) {
         let LogRead { after, upto, bytes, .. } = read;
         let before = self.entry(after).map(|entry| entry.term);

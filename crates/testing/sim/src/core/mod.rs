@@ -1,16 +1,18 @@
 //! A cluster of the shipping `raft` and `engine::Node` alone: very many runs with faults in a short time.
 //!
 //! # Problem
-//! A cluster can lose acknowledged entries only through a rare order of events, none of which is wrong by itself: a vote,
-//! a crash, a message that arrives a term late. Finding such an order takes more runs than whole members allow.
+//! A cluster can lose acknowledged entries only through a rare order of events, none of which is wrong by
+//! itself: a vote, a crash, a message that arrives a term late. Finding such an order takes more runs than
+//! whole members allow.
 //!
 //! # Idea
-//! A member here is its node and what a node needs: a log on a disk that loses unsynced writes, and a state machine that
-//! only keeps a digest. Time jumps from one event to the next, and one seed decides everything. A run of minutes takes
-//! milliseconds, and the same seed gives the same run, event by event, which its trace hash shows.
+//! A member here is its node and what a node needs: a log on a disk that loses unsynced writes, and a state
+//! machine that only keeps a digest. Time jumps from one event to the next, and one seed decides everything.
+//! A run of minutes takes milliseconds, and the same seed gives the same run, event by event, which its trace
+//! hash shows.
 //!
-//! A [`Run`] has two phases. In the first, [`FaultRates`] mix at least six kinds of [`Fault`], and only safety counts.
-//! Then every member runs and every link works, and there must be progress.
+//! A [`Run`] has two phases. In the first, [`FaultRates`] mix at least six kinds of [`Fault`], and only
+//! safety counts. Then every member runs and every link works, and there must be progress.
 //!
 //! | checked | how |
 //! |---|---|

@@ -120,8 +120,8 @@ fn check_progress(world: &mut World) {
     world.compare();
 }
 
-/// A learner gets its vote. As soon as the leader has applied that, and so its caller may know it, the leader is lost for
-/// good and the others lose their power. Two voters of three are left, and must go on.
+/// A learner gets its vote. As soon as the leader has applied that, and so its caller may know it, the leader
+/// is lost for good and the others lose their power. Two voters of three are left, and must go on.
 fn check_new_vote(seed: u64) {
     let mut world = World::new(seed, 2, 1, FaultRates::default());
     world.run(10 * ELECTION);

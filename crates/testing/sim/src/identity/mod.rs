@@ -1,7 +1,9 @@
-//! Simulates operators who restore, empty, copy and move the disks of a cluster, against `controllers::identity` as it ships.
+//! Simulates operators who restore, empty, copy and move the disks of a cluster, against
+//! `controllers::identity` as it ships.
 //!
-//! Raft is a model here: a process that exchanges messages with a majority can lead. [`crate::cluster`] simulates whole members,
-//! but none of etcd. The checks use facts that members cannot see, such as which snapshot a disk came from.
+//! Raft is a model here: a process that exchanges messages with a majority can lead. [`crate::cluster`]
+//! simulates whole members, but none of etcd. The checks use facts that members cannot see, such as which
+//! snapshot a disk came from.
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|

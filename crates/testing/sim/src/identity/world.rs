@@ -84,14 +84,15 @@ impl Disk {
         self.cluster.members.entry(id).or_default().client_urls = vec![format!("http://m{id}:2379")];
     }
 
-    /// True if this has worked with another directory of that member, and `other` has had its ID from its creation.
+    /// True if this has worked with another directory of that member, and `other` has had its ID from its
+    /// creation.
     fn misses(&self, other: &Disk) -> bool {
         self.worked_with.get(&other.id).is_some_and(|serial| *serial != other.serial)
             && other.ids.own % 2 == 1
     }
 
-    /// A restored member of etcd that has caught up while this one was down looks like one that was never restored, until another
-    /// member shows that it has started.
+    /// A restored member of etcd that has caught up while this one was down looks like one that was never
+    /// restored, until another member shows that it has started.
     fn cannot_tell(&self, other: &Disk) -> bool {
         let has_started = |disk: &Disk, id| disk.cluster.members.get(id).is_some_and(Member::has_started);
         other.is_etcd
@@ -233,8 +234,8 @@ impl World {
         self.check_liveness()
     }
 
-    /// The machine `from` requests a stream from the member `to`, posts to it, and probes it. `heard` gets the pairs of sender and
-    /// receiver between which messages pass.
+    /// The machine `from` requests a stream from the member `to`, posts to it, and probes it. `heard` gets
+    /// the pairs of sender and receiver between which messages pass.
     fn dial(&mut self, from: usize, to: u64, heard: &mut BTreeSet<(usize, usize)>) -> Checked {
         self.machines[from].sources.remove(&to);
         let Some(peer) = self.listener(to as usize - 1).filter(|peer| *peer != from) else { return Ok(()) };
@@ -345,8 +346,8 @@ impl World {
         }
     }
 
-    /// Each machine that exchanges messages with a majority leads these for a while. They publish themselves, share their logs, and
-    /// remember each other.
+    /// Each machine that exchanges messages with a majority leads these for a while. They publish themselves,
+    /// share their logs, and remember each other.
     fn elect(&mut self, heard: &BTreeSet<(usize, usize)>) {
         self.machines.iter_mut().for_each(|machine| machine.has_leader = false);
         for leader in self.running() {
@@ -400,7 +401,8 @@ impl World {
         Ok(())
     }
 
-    /// Members at their own addresses that share a history with a majority have a leader, and read from each other.
+    /// Members at their own addresses that share a history with a majority have a leader, and read from each
+    /// other.
     fn check_liveness(&self) -> Checked {
         let healthy: Vec<usize> =
             (0..self.size).filter(|at| self.machines[*at].address == Some(*at)).collect();

@@ -1,4 +1,5 @@
-//! The logs that a cluster leaves behind. Raft is a model here: elections, appends and commits happen in a random order.
+//! The logs that a cluster leaves behind. Raft is a model here: elections, appends and commits happen in a
+//! random order.
 
 use api::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use controllers::startup::initial_entries;

@@ -1,8 +1,9 @@
-//! Simulates the recovery of a lost cluster, against `controllers::recovery` and `apply::recovery` as they ship.
+//! Simulates the recovery of a lost cluster, against `controllers::recovery` and `apply::recovery` as they
+//! ship.
 //!
-//! A seed chooses the history, what survives and how far it lags, whether a voter is forced or a replica promoted, and where the power
-//! fails meanwhile. The recovered process has a real WAL and store. The survivors are lists of entries, and one may be of another
-//! cluster with the same IDs.
+//! A seed chooses the history, what survives and how far it lags, whether a voter is forced or a replica
+//! promoted, and where the power fails meanwhile. The recovered process has a real WAL and store. The
+//! survivors are lists of entries, and one may be of another cluster with the same IDs.
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|
@@ -311,7 +312,8 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
 
     let is_raised = revision > 1 + keys.len() as i64;
     let seen = Log::keys(&truth.entries);
-    // Nothing shows that the disk of a voter was rolled back, unless a survivor knows of committed entries that it lacks.
+    // Nothing shows that the disk of a voter was rolled back, unless a survivor knows of committed entries
+    // that it lacks.
     let shows_loss = |log: &Log| !own.entries.starts_with(&log.entries[..log.committed]);
     let is_known = !is_old_image || voters > 2 || has_lost_entries || related.iter().any(shows_loss);
     match is_raised {

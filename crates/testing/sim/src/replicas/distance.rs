@@ -67,8 +67,8 @@ impl FarLink {
     }
 }
 
-/// Lets the replica catch up, and then serve a hundred reads and writes a second. All must succeed, and the writes must keep
-/// their order.
+/// Lets the replica catch up, and then serve a hundred reads and writes a second. All must succeed, and the
+/// writes must keep their order.
 ///
 /// # Errors
 /// The first invariant that was broken.

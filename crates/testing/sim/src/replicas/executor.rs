@@ -1,4 +1,5 @@
-//! Runs tasks on a simulated clock. Woken tasks are polled in the order of their creation, so a seed always gives the same run.
+//! Runs tasks on a simulated clock. Woken tasks are polled in the order of their creation, so a seed always
+//! gives the same run.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

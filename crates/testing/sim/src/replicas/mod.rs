@@ -1,8 +1,9 @@
 //! Simulates a tree of replicas: the crate `replica` as it ships, on a simulated clock and network.
 //!
-//! The cluster is a model: one committed log, which three members apply with delays. [`crate::cluster`] simulates how that log
-//! comes about. Replicas list their parent first, and then any other process: members, their own followers, and a member of
-//! another incarnation. They are killed, isolated, and lose their disks for a while. Then all faults end.
+//! The cluster is a model: one committed log, which three members apply with delays. [`crate::cluster`]
+//! simulates how that log comes about. Replicas list their parent first, and then any other process: members,
+//! their own followers, and a member of another incarnation. They are killed, isolated, and lose their disks
+//! for a while. Then all faults end.
 //!
 //! | invariant | planted bug that breaks it |
 //! |---|---|
@@ -143,8 +144,8 @@ pub fn restored(seed: u64) -> Result<(), String> {
     world.failure.take().map_or(Ok(()), Err)
 }
 
-/// Runs one replica under steady writes, which returns to its preferred source when that comes up. Nothing fails, so each write
-/// must enter the log. Returns their number.
+/// Runs one replica under steady writes, which returns to its preferred source when that comes up. Nothing
+/// fails, so each write must enter the log. Returns their number.
 ///
 /// # Errors
 /// The first invariant that was broken.
@@ -171,8 +172,8 @@ pub fn change_of_source(seed: u64) -> Result<u64, String> {
     world.failure.take().map_or(Ok(writes), Err)
 }
 
-/// Runs one replica that needs a snapshot, behind a link that carries entries only a few times as fast as clients write them. Its
-/// preferred source is down at first. Returns the time until it is current.
+/// Runs one replica that needs a snapshot, behind a link that carries entries only a few times as fast as
+/// clients write them. Its preferred source is down at first. Returns the time until it is current.
 ///
 /// # Errors
 /// The first invariant that was broken.
@@ -364,7 +365,8 @@ impl World {
         }
     }
 
-    /// Starts reads and writes at random replicas, and writes at the members. A large tree gets fewer entries.
+    /// Starts reads and writes at random replicas, and writes at the members. A large tree gets fewer
+    /// entries.
     async fn serve_clients(self: Rc<Self>) {
         let replicas = self.machines.len() - IMPOSTOR - 1;
         let reads_per_write = 2 + replicas / 20;

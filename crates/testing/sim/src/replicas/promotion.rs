@@ -1,7 +1,8 @@
 //! Simulates planned promotions: [`replica::fence`] and [`Lineage`] as they ship, over one committed log.
 //!
-//! Two replicas and a copy of the first one's disk are promoted again and again, while an operator reverts and clients write.
-//! Proposals are delayed, reordered and lost. A process can crash wherever it waits, and keeps only its log and its claim.
+//! Two replicas and a copy of the first one's disk are promoted again and again, while an operator reverts
+//! and clients write. Proposals are delayed, reordered and lost. A process can crash wherever it waits, and
+//! keeps only its log and its claim.
 //!
 //! | invariant | planted bug that breaks it |
 //! |---|---|

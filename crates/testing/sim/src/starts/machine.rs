@@ -115,8 +115,8 @@ impl Launcher for Repairing {
     }
 }
 
-/// Starts a member or a replica up to the point where its threads would run. Like the binary, it starts again after
-/// an error that a repair can overcome.
+/// Starts a member or a replica up to the point where its threads would run. Like the binary, it starts again
+/// after an error that a repair can overcome.
 pub(super) fn start(config: &Config) -> Result<Opened, StartError> {
     let attempt = || {
         let mut config = config.clone();
@@ -154,8 +154,8 @@ impl Machine {
         result
     }
 
-    /// Runs a procedure with faults, and repeats it until a run has none. Returns the result of that run. If that is a
-    /// success, the power fails afterwards, and no unsynced change survives.
+    /// Runs a procedure with faults, and repeats it until a run has none. Returns the result of that run. If
+    /// that is a success, the power fails afterwards, and no unsynced change survives.
     pub(super) fn run(
         &mut self,
         procedure: impl Fn(&Arc<Process>) -> Result<(), Failure>,

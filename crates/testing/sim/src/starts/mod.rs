@@ -1,8 +1,9 @@
 //! Simulates the life of one data directory, against [`server::prepare`] and [`server::open`] as they ship.
 //!
-//! A seed chooses a layout and a sequence of [`Operation`]s. Between two of them the member accepts writes. Each procedure
-//! of an operation is interrupted at random calls to the disk, by a power cut, an I/O error or a kill, and is then repeated
-//! as an operator or a supervisor would. The power also fails right after it has succeeded.
+//! A seed chooses a layout and a sequence of [`Operation`]s. Between two of them the member accepts writes.
+//! Each procedure of an operation is interrupted at random calls to the disk, by a power cut, an I/O error or
+//! a kill, and is then repeated as an operator or a supervisor would. The power also fails right after it has
+//! succeeded.
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|
@@ -53,7 +54,8 @@ pub fn run(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs one operation again and again, with `fault` at every `stride`th of its steps. Returns the number of runs.
+/// Runs one operation again and again, with `fault` at every `stride`th of its steps. Returns the number of
+/// runs.
 ///
 /// # Errors
 /// The broken invariant.

@@ -136,7 +136,8 @@ fn keeps(process: &Process, dir: &Path, database: &[u8]) -> bool {
 }
 
 impl World {
-    /// A machine whose member has run twice: once in a history that was given up, and once in the present one.
+    /// A machine whose member has run twice: once in a history that was given up, and once in the present
+    /// one.
     pub(super) fn new(machine: Machine, random: Random) -> Result<World, Failure> {
         let mut world =
             World { machine, random, expected: Expected::default(), backups: Vec::new(), next_id: 2 };

@@ -161,8 +161,8 @@ pub(crate) fn user(
     Ok((user.to_owned(), password::prompt(prompt).map_err(|error| Failure::new(ERROR, error))?))
 }
 
-/// Variables without a flag: two for `watch`, and one that selected the API version in old releases and is still set
-/// by scripts.
+/// Variables without a flag: two for `watch`, and one that selected the API version in old releases and is
+/// still set by scripts.
 const WITHOUT_FLAG: [&str; 3] = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 fn variable(name: &str) -> String {
@@ -172,7 +172,8 @@ fn variable(name: &str) -> String {
 /// Sets flags that are not on the command line from environment variables.
 ///
 /// # Errors
-/// The program is `etcdctl`, and a flag is set both on the command line and in the environment. etcd's etcdctl refuses that too.
+/// The program is `etcdctl`, and a flag is set both on the command line and in the environment. etcd's
+/// etcdctl refuses that too.
 pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
@@ -188,7 +189,8 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
             continue;
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
-            // `--cluster` and `--endpoints` name the cluster, as in a printed command. That must work in any shell, so the variable is ignored.
+            // `--cluster` and `--endpoints` name the cluster, as in a printed command. That must work in any
+            // shell, so the variable is ignored.
             Some(flag) if names_cluster && flag.name == "discovery-srv" => {}
             Some(flag) if !is_etcdctl && flags.is_given(flag.name) => {}
             Some(flag) if flags.is_given(flag.name) => {
@@ -197,7 +199,8 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
                 log::write("fatal", "", message, &[("environment-variable", Field::Text(name))]);
                 return Err(Failure::reported(ERROR));
             }
-            // `--user` names another user than ETCDCTL_USER, so the password in the environment is not this user's.
+            // `--user` names another user than ETCDCTL_USER, so the password in the environment is not this
+            // user's.
             Some(flag) if replaces_login && flag.name == "password" => {}
             Some(flag) => {
                 if let Err(error) = flags.set(flag, &value) {
@@ -218,13 +221,15 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
     Ok(())
 }
 
-/// Removes the user and the password from an endpoint's URL. No connection uses them, and commands print their endpoints.
+/// Removes the user and the password from an endpoint's URL. No connection uses them, and commands print
+/// their endpoints.
 pub(crate) fn without_login(endpoint: &str) -> String {
     let (scheme, rest) = endpoint.split_at(endpoint.find("://").map_or(0, |at| at + 3));
     let is_socket = ["unix:", "unixs:"].iter().any(|start| endpoint.trim_start().starts_with(start));
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.trim().parse::<u16>().is_ok());
-    // If the URL's host part has no port, it was cut short at a `/`, `?` or `#` in the password, so the whole rest is searched.
+    // If the URL's host part has no port, it was cut short at a `/`, `?` or `#` in the password, so the whole
+    // rest is searched.
     match if has_port { authority } else { rest }.rfind('@') {
         Some(at) if !is_socket => format!("{scheme}{}", &rest[at + 1..]),
         _ => endpoint.to_owned(),

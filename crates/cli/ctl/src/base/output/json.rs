@@ -1,6 +1,6 @@
-//! The format `json`, as Go's `encoding/json` writes etcd's messages: fields in the order of their declaration,
-//! without empty ones, enums as numbers, and bytes in base64. `protojson` writes the messages, and this file the types that only
-//! etcd's client has.
+//! The format `json`, as Go's `encoding/json` writes etcd's messages: fields in the order of their
+//! declaration, without empty ones, enums as numbers, and bytes in base64. `protojson` writes the messages,
+//! and this file the types that only etcd's client has.
 
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseHeader, TxnResponse};
@@ -181,7 +181,8 @@ fn txn(response: &TxnResponse, out: &mut Printer) {
     out.text(if response.responses.is_empty() { "}" } else { "]}" });
 }
 
-/// Formats a message whose type has the full protobuf name `name`. With `hex`, member and cluster IDs are hexadecimal strings.
+/// Formats a message whose type has the full protobuf name `name`. With `hex`, member and cluster IDs are
+/// hexadecimal strings.
 fn members<M: Message>(name: &str, response: &M, hex: bool) -> String {
     let style = if hex { Style::GoWithHexIds } else { Style::Go };
     let mut text = Vec::new();

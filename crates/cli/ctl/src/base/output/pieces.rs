@@ -4,7 +4,8 @@ use api::etcdserverpb::{DeleteRangeResponse, RangeResponse};
 use api::mvccpb::KeyValue;
 use prost::Message as _;
 
-/// A response that is split around its list of keys. The parts are: the encoded fields before the list, the list's protobuf field number, the list, and the encoded fields after the list.
+/// A response that is split around its list of keys. The parts are: the encoded fields before the list, the
+/// list's protobuf field number, the list, and the encoded fields after the list.
 pub(super) struct Pieces<'a>(Vec<u8>, u32, &'a [KeyValue], Vec<u8>);
 
 impl<'a> Pieces<'a> {

@@ -4,10 +4,12 @@ use std::io::Write as _;
 
 use crate::base::failure::Failure;
 
-/// The buffer is written once it has this many bytes. A larger buffer would not fit into the processor's cache.
+/// The buffer is written once it has this many bytes. A larger buffer would not fit into the processor's
+/// cache.
 const FULL: usize = 128 << 10;
 
-/// Collects records, such as lines, and writes them when the buffer is full. Output to a terminal is escaped write by write, so a record is never split between writes.
+/// Collects records, such as lines, and writes them when the buffer is full. Output to a terminal is escaped
+/// write by write, so a record is never split between writes.
 #[must_use]
 pub(crate) struct Printer {
     /// What is not written yet.

@@ -1,4 +1,5 @@
-//! The format `table`. The format `simple` uses the same rows. etcdctl has only one style of table, and drawing it here needs less code than configuring a table library.
+//! The format `table`. The format `simple` uses the same rows. etcdctl has only one style of table, and
+//! drawing it here needs less code than configuring a table library.
 
 use api::etcdserverpb::{HashKvResponse, MemberListResponse, StatusResponse};
 use api::human_size;

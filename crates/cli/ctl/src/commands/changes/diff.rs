@@ -50,7 +50,8 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
         out.flush()
     })
     .await?;
-    // The difference between two past revisions is the same on every undamaged member that has them, so it needs no quorum.
+    // The difference between two past revisions is the same on every undamaged member that has them, so it
+    // needs no quorum.
     let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
     if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) {
         Ok(())
@@ -100,7 +101,8 @@ fn objects(call: &Call) -> Option<Show> {
     (!call.flags.is_set("raw")).then_some(show)
 }
 
-/// The indented line diff of two versions of a Kubernetes object. An empty value means that the key did not exist.
+/// The indented line diff of two versions of a Kubernetes object. An empty value means that the key did not
+/// exist.
 pub(super) fn object_diff(before: &[u8], after: &[u8], call: &Call) -> Option<String> {
     indented_diff(before, after, objects(call))
 }
@@ -111,7 +113,8 @@ fn indented_diff(before: &[u8], after: &[u8], objects: Option<Show>) -> Option<S
     Some(lines.lines().map(|line| format!("    {line}\n")).collect())
 }
 
-/// Formats a value on one line. A Kubernetes object gets only a placeholder, because its bytes can contain secrets.
+/// Formats a value on one line. A Kubernetes object gets only a placeholder, because its bytes can contain
+/// secrets.
 pub(super) fn value(value: &[u8], call: &Call) -> String {
     one_line(value, objects(call))
 }

@@ -72,7 +72,8 @@ async fn print_objects(
     request: HistoryRequest,
     all: &HistoryResponse,
 ) -> Result<(), Failure> {
-    // The oldest listed version is compared with its predecessor, which must be fetched if the list was cut short.
+    // The oldest listed version is compared with its predecessor, which must be fetched if the list was cut
+    // short.
     let older = match all.more {
         true => cluster.send(HistoryRequest { limit: 1, ..request }).await.map_err(failure)?.versions,
         false => Vec::new(),
@@ -88,7 +89,8 @@ async fn print_objects(
     Ok(())
 }
 
-/// For a name that is not a key itself, prints how many keys have it as a prefix, and the `log` command that lists their changes.
+/// For a name that is not a key itself, prints how many keys have it as a prefix, and the `log` command that
+/// lists their changes.
 async fn point_to_log(cluster: &Cluster, prefix: &Bytes) {
     let (key, range_end) = range(prefix, false);
     let below =

@@ -144,7 +144,8 @@ fn since_too_late(after: i64, last: i64) -> Failure {
     ))
 }
 
-/// Resolves `--since` to a revision. The result stays a time if no member knows the revision at that time, as for a time before the cluster's first start.
+/// Resolves `--since` to a revision. The result stays a time if no member knows the revision at that time, as
+/// for a time before the cluster's first start.
 async fn since(cluster: &Cluster, revision_flag: RevisionFlag<'_>) -> Result<PointInTime, Failure> {
     let point = revision_flag.parse(cluster).await?;
     let PointInTime::Time(time) = point else { return Ok(point) };
@@ -233,7 +234,8 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
                 request.from_revision = page.next_revision;
                 continue;
             }
-            // New revisions are read one poll later, when the members that served them have recorded their authors.
+            // New revisions are read one poll later, when the members that served them have recorded their
+            // authors.
             request.from_revision = request.from_revision.max(request.to_revision + 1);
             let newest = page.header.unwrap_or_default().revision;
             if newest > request.to_revision {

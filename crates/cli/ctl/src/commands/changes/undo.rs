@@ -1,8 +1,14 @@
 //! `undo`: restores keys to their state at an earlier revision.
 //!
-//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the dry run prints, and for the command that resumes an interrupted run. The checksum of that difference is remembered as a fingerprint of the cluster, so that after a reconnect nothing is written to a cluster with another history.
+//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway.
+//! The plan is the difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for
+//! a dry run, for the command that the dry run prints, and for the command that resumes an interrupted run.
+//! The checksum of that difference is remembered as a fingerprint of the cluster, so that after a reconnect
+//! nothing is written to a cluster with another history.
 //!
-//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`, `past`). The same rules then query that collection instead of the cluster (`history`), so both sources give the same plan.
+//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`,
+//! `past`). The same rules then query that collection instead of the cluster (`history`), so both sources
+//! give the same plan.
 
 mod backup;
 mod blockers;
@@ -82,7 +88,8 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         scope.check_names(&cluster).await;
     }
     let mut undo = Undo::plan(&call, &cluster, scope, location, is_json).await?;
-    // With backups, the names are checked only if the plan is empty, because the backups have namespaces and kinds that the cluster no longer has.
+    // With backups, the names are checked only if the plan is empty, because the backups have namespaces and
+    // kinds that the cluster no longer has.
     if reads_backups && undo.steps.is_empty() {
         undo.scope.check_names(&cluster).await;
     }
@@ -111,7 +118,8 @@ struct Undo<'a> {
     to: i64,
     /// The selected keys as the backups have them, with `--backup-url`.
     backup: Option<Backup>,
-    /// The flags that select the backups. A printed command has them even if the backups were not read, since the history may be compacted before it runs.
+    /// The flags that select the backups. A printed command has them even if the backups were not read, since
+    /// the history may be compacted before it runs.
     source: Vec<String>,
     /// The last revision that is undone.
     seen: i64,
@@ -158,7 +166,9 @@ impl<'a> Undo<'a> {
                 "--seen: revision {given} does not exist yet; the current revision is {current}"
             )));
         }
-        // It can happen that neither the cluster nor the backups have the revision of `--seen`. The plan is then made for the current revision. If it has the checksum of `--plan`, the existing keys have not changed.
+        // It can happen that neither the cluster nor the backups have the revision of `--seen`. The plan is
+        // then made for the current revision. If it has the checksum of `--plan`, the existing keys have not
+        // changed.
         let is_compacted =
             backup.as_ref().is_some_and(|backup| backup.seen.is_none()) && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
@@ -169,7 +179,8 @@ impl<'a> Undo<'a> {
                 ))
             })
         };
-        // With a backup, `to` may be later than `seen`, because the backup can be from before a restore, or from another cluster.
+        // With a backup, `to` may be later than `seen`, because the backup can be from before a restore, or
+        // from another cluster.
         if to > seen && backup.is_none() {
             return Err(Failure::args(match to > current {
                 true => format!("--to: revision {to} does not exist yet; the current revision is {current}"),
@@ -225,7 +236,8 @@ impl<'a> Undo<'a> {
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
         undo.forget_finished_sweeps().await?;
-        // If `--seen` is compacted, no key is put back: it may have been created and deleted again in the compacted revisions.
+        // If `--seen` is compacted, no key is put back: it may have been created and deleted again in the
+        // compacted revisions.
         let revives = |step: &Step| step.action == Action::PutBack && !undo.overwritten.contains(&step.key);
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
@@ -262,7 +274,8 @@ impl<'a> Undo<'a> {
         self.backup.as_ref().filter(|backup| backup.seen == Some(self.seen))
     }
 
-    /// Refuses to put back a key that may have been created and deleted again in revisions that neither the cluster nor the backups have.
+    /// Refuses to put back a key that may have been created and deleted again in revisions that neither the
+    /// cluster nor the backups have.
     async fn check_gap(&self) -> Result<(), Failure> {
         let revives = |step: &Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
         let Some(backup) = self.compacted() else { return Ok(()) };
@@ -319,7 +332,8 @@ impl<'a> Undo<'a> {
         .await
     }
 
-    /// Plans all selected keys. With `only_deleted`, plans only the keys that were deleted or marked for deletion.
+    /// Plans all selected keys. With `only_deleted`, plans only the keys that were deleted or marked for
+    /// deletion.
     async fn read_first_steps(&mut self) -> Result<(), Failure> {
         if !self.only_deleted {
             return self.read_steps(|_| true).await;
@@ -343,10 +357,12 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
-    /// Plans the selected keys that pass the filter, and computes the plan's checksum. `self.sum` must be empty at the start.
+    /// Plans the selected keys that pass the filter, and computes the plan's checksum. `self.sum` must be
+    /// empty at the start.
     async fn read_steps(&mut self, mut filter: impl FnMut(&Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
-        // The fingerprint covers the whole range, but the plan's checksum only the selected keys. The two are equal up to the first unselected key, so `whole` is computed separately only from there on.
+        // The fingerprint covers the whole range, but the plan's checksum only the selected keys. The two are
+        // equal up to the first unselected key, so `whole` is computed separately only from there on.
         let mut whole = None;
         let mut add = |difference: Difference| {
             if !self.scope.has(&difference) {
@@ -414,8 +430,8 @@ impl<'a> Undo<'a> {
         ))
     }
 
-    /// Refuses a plan that would raise the alarm `NOSPACE`. That stops all writers, and the usual remedy, a compaction, would
-    /// destroy the values that are not back yet.
+    /// Refuses a plan that would raise the alarm `NOSPACE`. That stops all writers, and the usual remedy, a
+    /// compaction, would destroy the values that are not back yet.
     async fn check_quota(&self) -> Result<(), Failure> {
         quota::check(&tenants::known(self.cluster).await, &self.steps)?;
         let written =
@@ -437,7 +453,8 @@ impl<'a> Undo<'a> {
         Err(Failure::new(ERROR, message))
     }
 
-    /// Marks the steps whose keys were written after revision `seen`, so that a dry run shows what a real run would do.
+    /// Marks the steps whose keys were written after revision `seen`, so that a dry run shows what a real run
+    /// would do.
     async fn mark_later_writes(&mut self) -> Result<(), Failure> {
         if self.seen == self.current {
             return Ok(());
@@ -474,7 +491,8 @@ impl<'a> Undo<'a> {
         Deletions { cluster: self.cluster, seen: self.seen, named: self.overwritten.clone() }
     }
 
-    /// Plans the keys of `--overwrite`, starting from their current versions instead of those at revision `seen`.
+    /// Plans the keys of `--overwrite`, starting from their current versions instead of those at revision
+    /// `seen`.
     async fn add_overwritten(&mut self) -> Result<(), Failure> {
         let DiffRequest { key, range_end, .. } = self.request(0, 0);
         let range = KeyRange::from_request(&key, &range_end);
@@ -520,7 +538,8 @@ impl<'a> Undo<'a> {
         consent::print_text(self.is_json, text)
     }
 
-    /// Prints these steps. In human-readable output, Kubernetes' Leases and Events are left out, because the summary counts them.
+    /// Prints these steps. In human-readable output, Kubernetes' Leases and Events are left out, because the
+    /// summary counts them.
     fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
         let mut out = output::Printer::new();
@@ -568,7 +587,8 @@ impl<'a> Undo<'a> {
         write::batch(&self.call.flags)
     }
 
-    /// Writes the plan, and reports what was done. `shown` has the actions that the user has already seen; a key is listed again only if its action has changed.
+    /// Writes the plan, and reports what was done. `shown` has the actions that the user has already seen; a
+    /// key is listed again only if its action has changed.
     async fn run(mut self, shown: &BTreeMap<Bytes, Action>) -> Result<(), Failure> {
         let deletions = self.deletions();
         let batch = self.batch();
@@ -620,7 +640,8 @@ impl Plan for Undo<'_> {
         self.check_quota().await
     }
 
-    /// Prints the plan. The keys that it overwrites or deletes come last, so that they are still on the screen at the prompt.
+    /// Prints the plan. The keys that it overwrites or deletes come last, so that they are still on the
+    /// screen at the prompt.
     fn show(&self) -> Result<(), Failure> {
         let mut steps = Vec::from_iter(&self.steps);
         // JSON keeps the order of writing.

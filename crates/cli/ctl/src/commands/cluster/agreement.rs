@@ -1,6 +1,7 @@
 //! Finds members that disagree on who is a member or who may write, for `status` and `check cluster`.
 //!
-//! The comparison queries the members directly, so it also works for etcd, which does not compare its members itself.
+//! The comparison queries the members directly, so it also works for etcd, which does not compare its members
+//! itself.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use crate::connection::link::Link;
 use crate::connection::scan::Scan;
 use crate::connection::scan::topology::{Finding, Kind, ServerRow};
 
-/// How long a member may take to respond or to catch up, and for how long another process must respond at a learner's URL.
+/// How long a member may take to respond or to catch up, and for how long another process must respond at a
+/// learner's URL.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// What the comparison has found.
@@ -27,7 +29,8 @@ impl Agreement {
         let rows = &scan.topology.members;
         let links = rows.iter().filter_map(|row| Some((row.name.clone(), scan.link(row).ok()?)));
         let voters = Vec::from_iter(links.filter(|(_, link)| !link.is_learner()));
-        // The auth revision is read through the Raft log, and etcd 3.4 panics at that entry. A member that is down may run 3.4, which is ruled out only if some member runs Cairn.
+        // The auth revision is read through the Raft log, and etcd 3.4 panics at that entry. A member that is
+        // down may run 3.4, which is ruled out only if some member runs Cairn.
         let may_log = voters.iter().any(|(_, link)| link.is_cairn)
             && !voters.iter().any(|(_, link)| link.status.version.starts_with("3.4."));
         let subjects = [Subject::Members, Subject::AuthRevision];
@@ -67,7 +70,9 @@ impl Agreement {
     }
 }
 
-/// Finds the learners that have never started, and at whose peer URL another member of this cluster responds. A member that was just replaced also responds there, but only until it learns of its removal, so the check is repeated after a pause.
+/// Finds the learners that have never started, and at whose peer URL another member of this cluster responds.
+/// A member that was just replaced also responds there, but only until it learns of its removal, so the check
+/// is repeated after a pause.
 async fn misplaced_learners(rows: &[ServerRow], voters: &[(String, Link)]) -> Vec<Finding> {
     let is_misplaced = |learner: &ServerRow, overview: &OverviewResponse| {
         let reaches_another =

@@ -24,11 +24,13 @@ use crate::connection::scan::Scan;
 use crate::connection::scan::topology;
 use crate::reading::point_in_time::now;
 
-/// The number of rounds in the check of reads. In each round, every member gets a write, after which all members are read.
+/// The number of rounds in the check of reads. In each round, every member gets a write, after which all
+/// members are read.
 const ROUNDS: usize = 3;
 /// The TTL of the lease whose expiry is tested, in seconds.
 const SHORT_LEASE: i64 = 2;
-/// How long after its TTL a lease may expire. The leader checks leases twice a second, and deletes keys in batches.
+/// How long after its TTL a lease may expire. The leader checks leases twice a second, and deletes keys in
+/// batches.
 const LEASE_LATE: Duration = Duration::from_secs(3);
 /// The TTL of the lease of all other keys, in seconds.
 const LONG_LEASE: i64 = 120;
@@ -48,7 +50,8 @@ struct Member {
     is_named: bool,
     link: Link,
     overview: OverviewResponse,
-    /// The offset of the member's clock from this machine's, and the uncertainty of that offset, in milliseconds.
+    /// The offset of the member's clock from this machine's, and the uncertainty of that offset, in
+    /// milliseconds.
     clock: (i64, i64),
 }
 
@@ -79,7 +82,8 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     let (mut members, reachability) = reach(&cluster, &scan).await;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
-    // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
+    // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster
+    // with the same IDs.
     let why = || match reachability.wrong.first() {
         _ if scan.anchor.is_learner() => learner_refusal(&scan.anchor.endpoint, "write"),
         Some(why) => why.clone(),
@@ -114,7 +118,8 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             },
         }),
     }
-    // The data is compared while the key from the check of reads still exists. That makes the hashes comparable even if the cluster has no other key.
+    // The data is compared while the key from the check of reads still exists. That makes the hashes
+    // comparable even if the cluster has no other key.
     let mut data = data(&voters, !findings[0].wrong.is_empty()).await;
     if let Ok(lease) = granted {
         // If the revocation fails, the lease expires by itself.
@@ -193,7 +198,8 @@ fn prefix() -> Result<String, Failure> {
     Ok(format!("cairn-check/{random:016x}/"))
 }
 
-/// Combines the findings of the scan into one check, if there are any. A named endpoint without a server is only mentioned, because it does no harm.
+/// Combines the findings of the scan into one check, if there are any. A named endpoint without a server is
+/// only mentioned, because it does no harm.
 fn scan_findings(scan: &Scan) -> Option<CheckResult> {
     let all = &scan.topology.findings;
     let (spare, wrong): (Vec<_>, Vec<_>) =
@@ -207,7 +213,8 @@ fn scan_findings(scan: &Scan) -> Option<CheckResult> {
     })
 }
 
-/// Reads the overview and the clock of every member. Returns the members that respond, and the result of that check.
+/// Reads the overview and the clock of every member. Returns the members that respond, and the result of that
+/// check.
 async fn reach(cluster: &Cluster, scan: &Scan) -> (Vec<Member>, CheckResult) {
     let read = join_all(scan.topology.members.iter().map(|row| async move {
         let reading = async { read_member(cluster, &row.name, scan.link(row)?).await };
@@ -341,7 +348,8 @@ impl WriteChecks<'_> {
         }
     }
 
-    /// Returns the TTL of a new lease, how long its key existed, and by how much that time may exceed the TTL.
+    /// Returns the TTL of a new lease, how long its key existed, and by how much that time may exceed the
+    /// TTL.
     async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration, Duration), String> {
         let key = format!("{}lease", self.prefix);
         let started = Instant::now();
@@ -400,7 +408,8 @@ fn syncs(members: &[&Member]) -> CheckResult {
     CheckResult { check: "disks", seen: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL }
 }
 
-/// Formats each member's 99th percentile of WAL syncs, given in seconds, beside the target. Missing the target does not fail the check; only a problem that the member itself reports does.
+/// Formats each member's 99th percentile of WAL syncs, given in seconds, beside the target. Missing the
+/// target does not fail the check; only a problem that the member itself reports does.
 fn describe_syncs(p99s: &[(&str, f64)]) -> String {
     let mut each = Vec::new();
     let mut slow = Vec::new();
@@ -438,7 +447,8 @@ fn clocks(members: &[&Member]) -> CheckResult {
     CheckResult { check: "clocks", seen, wrong, advice: Kind::ClocksDiffer.next_step() }
 }
 
-/// Checks the certificates that no member reports: those that a proxy or etcd presents, and the files of this command.
+/// Checks the certificates that no member reports: those that a proxy or etcd presents, and the files of this
+/// command.
 async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
@@ -462,7 +472,8 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
         |(time, name): &(i64, String)| format!("{}, of the {}", human::time(*time), human::one_line(name));
     let of_servers = served.iter().chain(&known[..known.len() - own.len()]).min();
     let mut seen = match (served.iter().chain(&known).min(), of_servers) {
-        // If the command's own certificate expires first, the members' date is shown too, because an operator who has renewed their certificates looks for it.
+        // If the command's own certificate expires first, the members' date is shown too, because an operator
+        // who has renewed their certificates looks for it.
         (Some(first), Some(other)) if first.0 < other.0 => {
             format!("the earliest expiry is {}; on the members it is {}", describe(first), describe(other))
         }

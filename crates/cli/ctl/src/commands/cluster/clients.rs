@@ -39,7 +39,8 @@ pub(super) const COMMAND: Command = Command {
     ..Command::NONE
 };
 
-/// The width of the column of keys. Longer keys lose their middle, since one long key would widen all rows. The JSON output has up to 256 bytes of each key.
+/// The width of the column of keys. Longer keys lose their middle, since one long key would widen all rows.
+/// The JSON output has up to 256 bytes of each key.
 const KEYS_WIDTH: usize = 80;
 
 async fn clients(mut call: Call) -> Result<(), Failure> {

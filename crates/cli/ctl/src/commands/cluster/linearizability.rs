@@ -1,4 +1,5 @@
-//! `check linearizability`: runs the test in the crate `faulttest`, with etcdctl's connection flags and with signal handling.
+//! `check linearizability`: runs the test in the crate `faulttest`, with etcdctl's connection flags and with
+//! signal handling.
 
 use faulttest::{NO_VERDICT, Options};
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,7 +35,8 @@ async fn check(mut call: Call) -> Result<u8, Failure> {
     if !options.is_recorded {
         let external = if options.is_external { Some(settings::read(&mut call).await?) } else { None };
         let mut signals = Signals::catch()?;
-        // SIGHUP is caught only on a terminal. Under `nohup`, which redirects the output, it must stay ignored.
+        // SIGHUP is caught only on a terminal. Under `nohup`, which redirects the output, it must stay
+        // ignored.
         let mut hangup = is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
         let interrupt = async {
             tokio::select! {

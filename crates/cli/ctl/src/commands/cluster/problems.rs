@@ -23,7 +23,8 @@ fn reports(rows: &[ServerRow]) -> Vec<Report<'_>> {
     rows.iter().map(report).collect()
 }
 
-/// Hides the problem `SecretDiffers`, which both sides of a connection report. The scan names the member with the wrong secret instead.
+/// Hides the problem `SecretDiffers`, which both sides of a connection report. The scan names the member with
+/// the wrong secret instead.
 fn is_shown(problem: &Problem) -> bool {
     !problem.is(Kind::SecretDiffers)
 }
@@ -43,7 +44,8 @@ pub(super) fn of(rows: &[ServerRow]) -> Vec<(String, Problem)> {
         let subjects = diagnosis::subjects(reporter, &problem, &reports);
         let names = if subjects.is_empty() { vec![reporter] } else { subjects };
         let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned));
-        // Members measure a tenant's size at different times, so their texts differ although the problem is the same.
+        // Members measure a tenant's size at different times, so their texts differ although the problem is
+        // the same.
         let is_same = |known: &Problem| match problem.is(Kind::TenantNearlyFull) {
             true => (&known.name, &known.subject) == (&problem.name, &problem.subject),
             false => (&known.text, known.rank()) == (&problem.text, problem.rank()),

@@ -1,4 +1,6 @@
-//! `replica promote`: turns a replica into a new cluster, and waits until that cluster serves. A *fence* makes the source cluster refuse writes. A *step* is the request for one action: to fence, promote or revert.
+//! `replica promote`: turns a replica into a new cluster, and waits until that cluster serves. A *fence*
+//! makes the source cluster refuse writes. A *step* is the request for one action: to fence, promote or
+//! revert.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -43,7 +45,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         }
         _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
     };
-    // A login needs a quorum, so the client does not log in. The request carries the password, and the replica checks it itself.
+    // A login needs a quorum, so the client does not log in. The request carries the password, and the
+    // replica checks it itself.
     let user = settings.user.clone();
     let password = settings.password.clone();
     let report = |_: &FailedAttempt<'_>| {};
@@ -99,7 +102,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         error => failure(error),
     })?;
     drop(client);
-    // Only a dry run checks the source cluster's members, because a promotion in an emergency must not wait for them, or for a login.
+    // Only a dry run checks the source cluster's members, because a promotion in an emergency must not wait
+    // for them, or for a login.
     if action == Action::Get && response.promotion.is_none() {
         scanner.waits_full_timeout = false;
         let scan = scanner.scan_without_quorum(None).await;
@@ -170,7 +174,8 @@ async fn take_step(
     }
 }
 
-/// Checks which members of the source cluster respond to this machine. The result is at most a warning, because only the replica can refuse a promotion.
+/// Checks which members of the source cluster respond to this machine. The result is at most a warning,
+/// because only the replica can refuse a promotion.
 fn members(scan: Result<Scan, Failure>) -> PromotionCheck {
     let (verdict, text) = match scan {
         Err(failure) => (

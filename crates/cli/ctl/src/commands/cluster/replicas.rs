@@ -12,7 +12,8 @@ use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::connection::scan::topology::ServerRow;
 
-/// Queries the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0 neither sends a replica's version nor passes it on, and an upgrade begins with the replicas.
+/// Queries the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0
+/// neither sends a replica's version nor passes it on, and an upgrade begins with the replicas.
 pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [ServerRow]) {
     let tree = Tree::new(overviews(rows));
     let lacking = tree.reports().filter(|one| one.is_current && one.cairn_version.is_empty());
@@ -59,7 +60,8 @@ impl<'a> Tree<'a> {
         let is_root = |replica: &mut &Replica| self.find(replica.source_id).is_none();
         let mut stack: Vec<(usize, &Replica)> = left.extract_if(.., is_root).map(|root| (0, root)).collect();
         let mut ordered = Vec::new();
-        // Reports of different ages can form a cycle, which has no root. Any replica in it then serves as the root.
+        // Reports of different ages can form a cycle, which has no root. Any replica in it then serves as the
+        // root.
         while let Some((depth, replica)) = stack.pop().or_else(|| Some((0, left.pop()?))) {
             stack.extend(
                 left.extract_if(.., |child| child.source_id == replica.id).map(|child| (depth + 1, child)),

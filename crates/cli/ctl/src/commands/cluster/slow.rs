@@ -64,7 +64,8 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
 
     let is_human_readable = matches!(cluster.output.format, Format::Simple | Format::Table);
     if is_human_readable {
-        // Locks are listed only if there is a leader and all servers have responded, because the request would otherwise wait for them.
+        // Locks are listed only if there is a leader and all servers have responded, because the request
+        // would otherwise wait for them.
         let is_whole =
             all.missing.is_empty() && all.findings.iter().all(|finding| finding.cause != "no-leader");
         let locks = if is_whole { contended_locks(&cluster).await } else { Vec::new() };
@@ -91,7 +92,8 @@ fn period(call: &Call) -> Result<u32, Failure> {
 /// A line for each of the locks with the most waiters. Their clients wait although no request is slow.
 async fn contended_locks(cluster: &Cluster) -> Vec<String> {
     let mut locks = cluster.send(LocksRequest::default()).await.unwrap_or_default().locks;
-    // Elections are left out, because their candidates wait by design. They are recognized by the value that a candidate proclaims.
+    // Elections are left out, because their candidates wait by design. They are recognized by the value that
+    // a candidate proclaims.
     locks.retain(|lock| lock.waiters.len() > 1 && lock.waiters[0].value.is_empty());
     locks.sort_by_key(|lock| std::cmp::Reverse(lock.waiters.len()));
     let line = |lock: &Lock| {

@@ -1,4 +1,5 @@
-//! Finds two problems that a replica cannot detect itself: that clients cannot reach a standby, and that other servers know more revoked certificates than the replica.
+//! Finds two problems that a replica cannot detect itself: that clients cannot reach a standby, and that
+//! other servers know more revoked certificates than the replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,9 +20,12 @@ const LIMIT: Duration = Duration::from_secs(1);
 /// The most standbys that are tried.
 const MAX_STANDBYS: usize = 32;
 
-/// Adds both kinds of problems to the replicas' reports in `rows`. Returns a note about the standbys that did not respond in time. That does not count as a problem, because distance or a firewall between regions can cause it.
+/// Adds both kinds of problems to the replicas' reports in `rows`. Returns a note about the standbys that did
+/// not respond in time. That does not count as a problem, because distance or a firewall between regions can
+/// cause it.
 pub(super) async fn examine(settings: &Settings, rows: &mut [ServerRow]) -> Option<String> {
-    // Standbys are tried only if a member was reached at its advertised address. Through a tunnel, no advertised address is reachable.
+    // Standbys are tried only if a member was reached at its advertised address. Through a tunnel, no
+    // advertised address is reachable.
     let is_inside = rows.iter().any(is_at_advertised_address);
     let tree = Tree::new(overviews(rows));
     let tried = Vec::from_iter(

@@ -32,7 +32,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(Table::unsupported_format());
     }
-    // The overview is requested first, so that a missing permission fails the command, instead of making every member look unresponsive.
+    // The overview is requested first, so that a missing permission fails the command, instead of making
+    // every member look unresponsive.
     let first = cluster.link().overview().await.map_err(failure)?;
     let Topology { members, replicas, names_member, findings } = &scan.topology;
     let mut rows = [&members[..], replicas].concat();
@@ -44,7 +45,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     let (members, replicas) = rows.split_at(members.len());
     let (mut servers, beside) = match names_member {
         true => (members.to_vec(), replicas),
-        // Only replicas are named, and no member responds. The members are not reported as down, because their client ports may be closed to the replica's site.
+        // Only replicas are named, and no member responds. The members are not reported as down, because
+        // their client ports may be closed to the replica's site.
         false if members.iter().all(|row| row.absence.is_some()) => (replicas.to_vec(), &[][..]),
         false => (replicas.to_vec(), members),
     };
@@ -74,12 +76,14 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         let notes = backups(&servers) + &history(&servers) + &round_trips(&servers, width.is_some());
         let budget = |one: &ServerRow| Some((one.name.clone(), one.overview.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(servers.iter().filter_map(budget).collect());
-        // A terminal gets only a summary line unless memory is short, because the table would have only zeros.
+        // A terminal gets only a summary line unless memory is short, because the table would have only
+        // zeros.
         let (table, line) = match budgets.are_short() || terminal::width().is_none() {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        // The suggested commands include etcdctl's, which lack `--cluster`. That flag comes first in `cluster.flags`, and is cut off.
+        // The suggested commands include etcdctl's, which lack `--cluster`. That flag comes first in
+        // `cluster.flags`, and is cut off.
         let connection = cluster.flags.find(" --endpoints").map_or("", |at| &cluster.flags[at..]);
         text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref(), connection)))?;
     }
@@ -87,7 +91,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
 }
 
-/// Formats a line with the members of a replica's source cluster. After a promotion, they may be other members than the operator expects.
+/// Formats a line with the members of a replica's source cluster. After a promotion, they may be other
+/// members than the operator expects.
 fn source_members(members: &[ServerRow]) -> String {
     let describe = |row: &ServerRow| {
         let note = if row.absence.is_some() { " (not reached)" } else { "" };
@@ -191,7 +196,8 @@ fn table(servers: &[ServerRow]) -> Table {
     table
 }
 
-/// Shortens the members' names if the table would otherwise be split into more than two parts, unless the short names would be ambiguous. Host names lose their domain first.
+/// Shortens the members' names if the table would otherwise be split into more than two parts, unless the
+/// short names would be ambiguous. Host names lose their domain first.
 fn shorten_names(servers: &mut [ServerRow], width: usize) {
     // The width that the other columns need in each part.
     const BESIDE: usize = 65;
@@ -207,7 +213,8 @@ fn shorten_names(servers: &mut [ServerRow], width: usize) {
     }
 }
 
-/// Formats the table for a terminal. The addresses move to the last column, where they can be shortened, and Cairn's version is shown without etcd's.
+/// Formats the table for a terminal. The addresses move to the last column, where they can be shortened, and
+/// Cairn's version is shown without etcd's.
 fn fitted_table(servers: &[ServerRow], width: usize) -> String {
     let mut table = table(servers);
     table.heads[1..].rotate_left(1);
@@ -273,7 +280,8 @@ fn span(seconds: i64) -> String {
     }
 }
 
-/// Formats the range of the round-trip times between members, and a line for each member. A terminal gets the members' lines only if a round trip needs at least `FAR` microseconds.
+/// Formats the range of the round-trip times between members, and a line for each member. A terminal gets the
+/// members' lines only if a round trip needs at least `FAR` microseconds.
 fn round_trips(servers: &[ServerRow], is_terminal: bool) -> String {
     const FAR: i64 = 10_000;
     let millis = |micros: i64| format!("{:.1}", micros as f64 / 1e3);
@@ -332,14 +340,16 @@ fn restorable(backup: &Backup) -> String {
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
-/// The report on kept history of the member that requests the longest `--keep-history`, since that member knows why less is kept.
+/// The report on kept history of the member that requests the longest `--keep-history`, since that member
+/// knows why less is kept.
 fn kept(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
     let reports = overviews(servers).filter_map(|one| Some((one, one.history.as_ref()?)));
     reports
         .max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
 }
 
-/// Describes how far back the kept history reaches, and why not further. Empty if no history is kept or requested.
+/// Describes how far back the kept history reaches, and why not further. Empty if no history is kept or
+/// requested.
 fn history(servers: &[ServerRow]) -> String {
     let Some((one, history)) = kept(servers) else { return String::new() };
     let reach = match (one.compact_revision, history.oldest_time) {
@@ -348,13 +358,15 @@ fn history(servers: &[ServerRow]) -> String {
         (revision, time) => format!("back to revision {revision}, {} ago", time_since(time)),
     };
     let wanted = match history.seconds.max(history.asked_seconds) {
-        // Versions can be kept even without `--keep-history`, because each tenant has a compaction revision of its own.
+        // Versions can be kept even without `--keep-history`, because each tenant has a compaction revision
+        // of its own.
         0 => "off".to_owned(),
         seconds => span(seconds),
     };
     let why =
         if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
-    // Commands query all members for the revision at a time, so the earliest time that any member knows counts.
+    // Commands query all members for the revision at a time, so the earliest time that any member knows
+    // counts.
     let times_since = overviews(servers).filter_map(|one| Some(one.history.as_ref()?.times_since)).min();
     let times = match times_since {
         Some(time @ 1..) => format!(" (times are known only for the last {})", time_since(time)),
@@ -372,7 +384,8 @@ fn history(servers: &[ServerRow]) -> String {
     format!("History: {reach}{times}; --keep-history is {wanted}{why}\n{heaviest}")
 }
 
-/// Formats what needs attention: the critical causes, then the findings, then the other causes. An outage is reported above them.
+/// Formats what needs attention: the critical causes, then the findings, then the other causes. An outage is
+/// reported above them.
 fn problems(servers: &[ServerRow], findings: &[Finding], outage: Option<&str>, connection: &str) -> String {
     let causes = super::problems::causes(servers);
     let critical = causes
@@ -396,7 +409,9 @@ fn problems(servers: &[ServerRow], findings: &[Finding], outage: Option<&str>, c
     }
 }
 
-/// Formats a cause with its details, and with the command that it suggests, unless that is `cairn status` or is already in the text. A `cairn` command gets the flags in `connection`, because it would otherwise act on the default endpoint.
+/// Formats a cause with its details, and with the command that it suggests, unless that is `cairn status` or
+/// is already in the text. A `cairn` command gets the flags in `connection`, because it would otherwise act
+/// on the default endpoint.
 fn entry(cause: Cause, connection: &str) -> String {
     let names = cause.names().join(", ");
     let Cause { problem, details, .. } = cause;
@@ -416,7 +431,8 @@ fn entry(cause: Cause, connection: &str) -> String {
     format!("{names}: {text}{tag}{details}{command}")
 }
 
-/// Formats a JSON array with an entry for each row, whose advice includes the row's findings. Each other finding becomes an entry with an error.
+/// Formats a JSON array with an entry for each row, whose advice includes the row's findings. Each other
+/// finding becomes an entry with an error.
 fn json(rows: &[ServerRow], findings: &[Finding]) -> String {
     let mut servers = rows.to_vec();
     for row in &mut servers {

@@ -263,7 +263,8 @@ async fn list(mut call: Call) -> Result<(), Failure> {
     cluster.finish()
 }
 
-/// Moves the value of `--login` into the global flag `--user`. This drops the `--user` of `tenant set`, which names the tenant's user, so the caller must read that first.
+/// Moves the value of `--login` into the global flag `--user`. This drops the `--user` of `tenant set`, which
+/// names the tenant's user, so the caller must read that first.
 fn take_login(call: &mut Call) -> Result<(), Failure> {
     let login = if call.name == "set" || call.flags.is_given("login") { "login" } else { "user" };
     let mut flags = Flags::new(call.root.shared.iter().collect());
@@ -316,7 +317,8 @@ async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant
     merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
 }
 
-/// The tenants of the member with the highest applied index, with the refusals and delays of all members summed.
+/// The tenants of the member with the highest applied index, with the refusals and delays of all members
+/// summed.
 fn merged(overviews: &[&OverviewResponse]) -> Vec<Tenant> {
     // The overview of an etcd member has no tenants.
     let newest = overviews.iter().max_by_key(|one| (!one.cairn_version.is_empty(), one.applied_index));

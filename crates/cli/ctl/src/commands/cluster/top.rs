@@ -31,13 +31,15 @@ const EVERY: Duration = Duration::from_secs(1);
 /// How often members without a connection are tried again.
 const RECONNECT: Duration = Duration::from_secs(5);
 
-/// The members count most prefixes only after the first request for them. With `--once`, the command then waits this long for counts.
+/// The members count most prefixes only after the first request for them. With `--once`, the command then
+/// waits this long for counts.
 const SHORTEST_COUNT: Duration = Duration::from_secs(2);
 
 /// The number of rows that is requested from each member, which is as many as a member can have.
 const ROWS: u32 = 10_000;
 
-/// The rates of one row, per second. `error` is the amount by which the row may be too low, and `failures` counts failed requests.
+/// The rates of one row, per second. `error` is the amount by which the row may be too low, and `failures`
+/// counts failed requests.
 #[derive(Clone, Copy, Default)]
 struct Rates {
     reads: f64,
@@ -157,7 +159,8 @@ impl Merged {
                 rate(rates.failures),
                 mean,
                 slowest,
-                // The column `missing/s`: how much the row may be too low, if there are more names than a member can count.
+                // The column `missing/s`: how much the row may be too low, if there are more names than a
+                // member can count.
                 if rates.error > 0.0 { format!("< {}", rate(rates.error.max(0.1))) } else { String::new() },
                 if name.is_empty() { "(none)".to_owned() } else { human::one_line(name) },
             ]
@@ -274,7 +277,8 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Queries all connected members. A member that fails loses its connection, so that it does not delay the next page.
+    /// Queries all connected members. A member that fails loses its connection, so that it does not delay the
+    /// next page.
     async fn read(&self, members: &mut [ServerLink]) -> Result<Merged, Failure> {
         let links = members.iter().filter_map(|member| member.link.as_ref().ok());
         let results = self.cluster.gather(links.map(|link| link.send(self.request.clone()))).await;

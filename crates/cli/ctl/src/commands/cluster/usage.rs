@@ -149,7 +149,8 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     cluster.finish()
 }
 
-/// The usage in `total` that lies outside of all `folders`. In `folders`, each folder must come before its subfolders.
+/// The usage in `total` that lies outside of all `folders`. In `folders`, each folder must come before its
+/// subfolders.
 fn outside(total: &Usage, folders: &[Usage]) -> Usage {
     let mut rest = total.clone();
     let mut top = None::<&Bytes>;

@@ -1,11 +1,11 @@
 //! `cairn migrate cluster`: moves a running cluster from etcd to Cairn or back, one member at a time.
 //!
-//! **Problem.** The server of a member is replaced on its own machine, which this command cannot reach. The rest of
-//! the work can be done remotely, and is error-prone by hand: transferring leadership, waiting for followers,
-//! comparing data.
+//! **Problem.** The server of a member is replaced on its own machine, which this command cannot reach. The
+//! rest of the work can be done remotely, and is error-prone by hand: transferring leadership, waiting for
+//! followers, comparing data.
 //!
-//! **Idea.** The command keeps no state. Each step begins by querying the cluster, so the command can be stopped at
-//! any time and started again.
+//! **Idea.** The command keeps no state. Each step begins by querying the cluster, so the command can be
+//! stopped at any time and started again.
 //!
 //! | module | what it does |
 //! |---|---|

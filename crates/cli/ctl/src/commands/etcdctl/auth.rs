@@ -19,7 +19,9 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     connected.show(&Printable::AuthStatus(&response))
 }
 
-/// Enables authentication, and first creates what root lacks: the role, as etcdctl does, and also the user if the command line logs in as root with a password. So a single command, which is safe to repeat, turns authentication on.
+/// Enables authentication, and first creates what root lacks: the role, as etcdctl does, and also the user if
+/// the command line logs in as root with a password. So a single command, which is safe to repeat, turns
+/// authentication on.
 pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("auth enable command does not accept any arguments"));
@@ -44,7 +46,8 @@ pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     line("Authentication Enabled")
 }
 
-/// Ignores the error `already_exists`, which means that the user or role already exists. An earlier, interrupted run may have created it.
+/// Ignores the error `already_exists`, which means that the user or role already exists. An earlier,
+/// interrupted run may have created it.
 fn ignore_already_exists<A>(response: Result<A, Error>, already_exists: api::Error) -> Result<(), Error> {
     match response {
         Err(error) if !error.is(already_exists) => Err(error),

@@ -25,7 +25,8 @@ const DURATION: Duration = Duration::from_secs(60);
 /// The timeout for cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A workload, with its names for `--load`. `check perf` sends `rate` writes per second from `writers` clients. `check datascale` writes `keys` keys from `fillers` clients.
+/// A workload, with its names for `--load`. `check perf` sends `rate` writes per second from `writers`
+/// clients. `check datascale` writes `keys` keys from `fillers` clients.
 struct Load {
     names: [&'static str; 2],
     rate: usize,
@@ -67,7 +68,8 @@ impl WriteStats {
     }
 }
 
-/// Generates put requests. Each key is the prefix followed by `key` bytes, the first of which are random. Each value is `value` zero bytes.
+/// Generates put requests. Each key is the prefix followed by `key` bytes, the first of which are random.
+/// Each value is `value` zero bytes.
 struct Writes {
     prefix: String,
     key: usize,
@@ -216,7 +218,8 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     print_result(&stats, stats.took.len() as f64 / took, load.rate as f64)
 }
 
-/// Prints whether the throughput and the latencies pass the check. `rate` and `wanted` are in writes per second.
+/// Prints whether the throughput and the latencies pass the check. `rate` and `wanted` are in writes per
+/// second.
 fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
     let slowest = stats.slowest();
     let deviation = stats.deviation();

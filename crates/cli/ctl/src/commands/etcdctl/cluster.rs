@@ -64,7 +64,8 @@ pub(crate) async fn defrag(mut call: Call) -> Result<(), Failure> {
     if failed { Err(Failure::reported(ERROR)) } else { Ok(()) }
 }
 
-/// Runs `move-leader`. The request goes to the leader among the endpoints, since only the leader can transfer leadership.
+/// Runs `move-leader`. The request goes to the leader among the endpoints, since only the leader can transfer
+/// leadership.
 pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
     let [target] = &call.args.clone()[..] else {
         return Err(Failure::args("move-leader command needs 1 argument"));

@@ -14,7 +14,8 @@ const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 /// Checks the arguments.
 ///
 /// # Errors
-/// The arguments are not exactly one known shell. The message is that of cobra, etcdctl's command-line library.
+/// The arguments are not exactly one known shell. The message is that of cobra, etcdctl's command-line
+/// library.
 pub(crate) fn check(args: &[String]) -> Result<(), String> {
     match args {
         [shell] if SHELLS.contains(&shell.as_str()) => Ok(()),
@@ -30,7 +31,8 @@ pub(crate) async fn completion(call: Call) -> Result<(), Failure> {
     bytes(&script)
 }
 
-/// Converts a command, with its flags and subcommands, into clap's description, from which completion scripts are generated.
+/// Converts a command, with its flags and subcommands, into clap's description, from which completion scripts
+/// are generated.
 pub fn described(from: &'static Command) -> clap::Command {
     let flags = from.flags.iter().map(|flag| arg(flag, false));
     let shared = from.shared.iter().map(|flag| arg(flag, true));

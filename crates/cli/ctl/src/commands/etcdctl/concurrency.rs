@@ -28,7 +28,8 @@ use crate::connection::connected::Connected;
 
 /// The TTL of a candidate's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
-/// How long the deletion of the key may continue after a signal. It is not cancelled at once, because the same signal may have ended the job.
+/// How long the deletion of the key may continue after a signal. It is not cancelled at once, because the
+/// same signal may have ended the job.
 const AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// The pause before a holder watches its key again.
 const WATCH_RETRY: Duration = Duration::from_millis(250);
@@ -65,7 +66,8 @@ impl Candidate {
         Ok(Candidate { prefix, key, revision })
     }
 
-    /// Creates the key. On an error or a signal, it revokes the session's lease: the key may have been created anyway, and would block all other candidates until the lease expires.
+    /// Creates the key. On an error or a signal, it revokes the session's lease: the key may have been
+    /// created anyway, and would block all other candidates until the lease expires.
     async fn enter_or_give_up(
         client: &Client,
         name: &str,
@@ -108,7 +110,8 @@ impl Candidate {
         }
     }
 
-    /// Waits until this process has lost the lock that it held at `revision`, or can no longer be sure that it holds it. Returns the cause.
+    /// Waits until this process has lost the lock that it held at `revision`, or can no longer be sure that
+    /// it holds it. Returns the cause.
     async fn loss(&self, client: &Client, session: &mut Session, revision: i64) -> &'static str {
         tokio::select! {
             () = self.own_deletion(client, revision) => KEY_DELETED,
@@ -116,7 +119,9 @@ impl Candidate {
         }
     }
 
-    /// Keeps the key until a signal arrives. Fails with the message `expired` when the lease expires. If `deleted` is given, it also fails when the key is deleted, which etcdctl does not notice. `deleted` has the revision at which the key became the oldest, and the start of the error message.
+    /// Keeps the key until a signal arrives. Fails with the message `expired` when the lease expires. If
+    /// `deleted` is given, it also fails when the key is deleted, which etcdctl does not notice. `deleted`
+    /// has the revision at which the key became the oldest, and the start of the error message.
     async fn hold(
         &self,
         connected: &Connected,
@@ -136,7 +141,8 @@ impl Candidate {
         }
     }
 
-    /// Waits until this process's key is deleted, at the revision `from` or later. If the watch fails, as after a compaction, a read checks whether the key still exists.
+    /// Waits until this process's key is deleted, at the revision `from` or later. If the watch fails, as
+    /// after a compaction, a read checks whether the key still exists.
     async fn own_deletion(&self, client: &Client, mut from: i64) {
         while deletion(client, &self.key, from).await.is_err() {
             sleep(WATCH_RETRY).await;
@@ -171,7 +177,8 @@ impl Candidate {
         run_final_requests(connected, self.delete(&connected.client)).await
     }
 
-    /// Deletes the key after a job has exited. Fails if the key is gone already, as after this process was paused.
+    /// Deletes the key after a job has exited. Fails if the key is gone already, as after this process was
+    /// paused.
     async fn withdraw_if_held(&self, connected: &Connected) -> Result<(), Failure> {
         let withdraw = async {
             if self.held_at(&connected.client).await?.is_none() {
@@ -202,7 +209,8 @@ impl Candidate {
     }
 }
 
-/// Runs the last requests of a command. It waits for a member to respond, but only for [`AFTER_SIGNAL`] once a further signal arrives.
+/// Runs the last requests of a command. It waits for a member to respond, but only for [`AFTER_SIGNAL`] once
+/// a further signal arrives.
 async fn run_final_requests(
     connected: &Connected,
     requests: impl Future<Output = Result<(), Failure>>,

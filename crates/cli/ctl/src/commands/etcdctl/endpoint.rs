@@ -40,7 +40,8 @@ async fn members(call: &Call, settings: &Settings) -> Result<Vec<Member>, Failur
     Ok(members.members)
 }
 
-/// The health of a voter that has never started. Such a member counts towards the quorum, but has no client URL to check.
+/// The health of a voter that has never started. Such a member counts towards the quorum, but has no client
+/// URL to check.
 fn unstarted(member: &Member) -> Option<Health> {
     (member.client_ur_ls.is_empty() && !member.is_learner).then(|| Health {
         endpoint: member.peer_ur_ls.join(","),
@@ -89,7 +90,8 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     }
 }
 
-/// Returns the latency of a read, and a description of the endpoint's problem, which is empty if it is healthy.
+/// Returns the latency of a read, and a description of the endpoint's problem, which is empty if it is
+/// healthy.
 async fn check_health(client: &Client, until: Until) -> (Option<std::time::Duration>, String) {
     let start = Instant::now();
     // This is a linearizable read. A denied read also shows that the member is healthy.

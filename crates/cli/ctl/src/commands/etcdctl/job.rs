@@ -1,6 +1,11 @@
 //! The job of `cairn lock`: a program with all the processes that it starts.
 //!
-//! The job stays in this process's group, so it reads the terminal and gets Ctrl-C and Ctrl-Z as if the shell had started it. A signal to that group would also hit the rest of a pipeline or script, so the job's processes are found by their parents instead. On Linux this process adopts the job's orphans, which therefore stay its descendants. It adopts none if it already had children before the job, because their orphans would look like the job's. Without adoption, an orphan is found only if it was listed while its parent was alive.
+//! The job stays in this process's group, so it reads the terminal and gets Ctrl-C and Ctrl-Z as if the shell
+//! had started it. A signal to that group would also hit the rest of a pipeline or script, so the job's
+//! processes are found by their parents instead. On Linux this process adopts the job's orphans, which
+//! therefore stay its descendants. It adopts none if it already had children before the job, because their
+//! orphans would look like the job's. Without adoption, an orphan is found only if it was listed while its
+//! parent was alive.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -20,7 +25,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// The most listings that look for processes which were started while the others were being paused.
 const PAUSE_ROUNDS: usize = 10;
 
-/// A running job. This process must start no other program meanwhile, since the job collects the status of every child.
+/// A running job. This process must start no other program meanwhile, since the job collects the status of
+/// every child.
 pub(crate) struct Job {
     program: Pid,
     /// The descendants from before the job, such as the `tee` in `cairn lock … > >(tee log)`.
@@ -55,9 +61,11 @@ impl Job {
         }
     }
 
-    /// Sends SIGTERM to all processes, and SIGKILL to those that are left after [`GRACE`]. Returns those that still run.
+    /// Sends SIGTERM to all processes, and SIGKILL to those that are left after [`GRACE`]. Returns those that
+    /// still run.
     pub(crate) async fn stop(mut self) -> Vec<Pid> {
-        // All processes are paused first, because a running one could start another between the listing and the signal.
+        // All processes are paused first, because a running one could start another between the listing and
+        // the signal.
         let mut paused = Vec::new();
         for _ in 0..PAUSE_ROUNDS {
             let found = Vec::from_iter(self.processes().into_iter().filter(|pid| !paused.contains(pid)));
@@ -68,7 +76,8 @@ impl Job {
             paused.extend(found);
         }
         send(&paused, Signal::TERM);
-        // Children are continued before their parents, because a shell with job control would treat a child that is still paused as a suspended job.
+        // Children are continued before their parents, because a shell with job control would treat a child
+        // that is still paused as a suspended job.
         paused.reverse();
         send(&paused, Signal::CONT);
         let killing = Instant::now() + GRACE;
@@ -97,15 +106,16 @@ impl Job {
     }
 }
 
-/// Sends a signal to each process. Errors are ignored: they occur only for a process that has exited or belongs to another user, and the next listing shows which.
+/// Sends a signal to each process. Errors are ignored: they occur only for a process that has exited or
+/// belongs to another user, and the next listing shows which.
 fn send(processes: &[Pid], signal: Signal) {
     for pid in processes {
         let _ = kill_process(*pid, signal);
     }
 }
 
-/// The live descendants of this process, each after its parent, except for `preexisting` and their descendants. The `known`
-/// processes count as descendants even if they have become orphans.
+/// The live descendants of this process, each after its parent, except for `preexisting` and their
+/// descendants. The `known` processes count as descendants even if they have become orphans.
 fn descendants(known: &[Pid], preexisting: &[Pid]) -> Vec<Pid> {
     let mut rest = if cfg!(target_os = "linux") { listed_in_proc() } else { listed_by_ps() };
     rest.retain(|process| !preexisting.contains(&process.id));
@@ -143,7 +153,8 @@ fn listed_in_proc() -> Vec<Process> {
     let read = |entry: std::fs::DirEntry| {
         let stat = std::fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The program's name is in parentheses, and can contain any byte, so the fields are read after the last `)`.
+        // The program's name is in parentheses, and can contain any byte, so the fields are read after the
+        // last `)`.
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
         Process::parse(entry.file_name().to_str()?, fields.next()?, fields.next()?)
     };

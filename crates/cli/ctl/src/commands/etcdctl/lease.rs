@@ -8,7 +8,8 @@ use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::base::output::{Format, Printable, line};
 
-/// Parses the lease ID, which is the only argument. `usage_error` is the error message for another number of arguments.
+/// Parses the lease ID, which is the only argument. `usage_error` is the error message for another number of
+/// arguments.
 fn id(call: &Call, usage_error: &str) -> Result<i64, Failure> {
     let [id] = &call.args[..] else { return Err(Failure::args(usage_error)) };
     int(id, 16).map_err(|message| Failure::args(format!("bad lease ID arg ({message}), expecting ID in Hex")))

@@ -20,14 +20,17 @@ fn argument(call: &Call) -> Result<String, Failure> {
     Ok(word.clone())
 }
 
-/// Finds the ID of the member that `word` names. Returns `None` if `word` is neither a number nor a member's name. etcd's etcdctl accepts only IDs, but the name of a lost machine is easier to know. When run as `etcdctl`, a number is always an ID.
+/// Finds the ID of the member that `word` names. Returns `None` if `word` is neither a number nor a member's
+/// name. etcd's etcdctl accepts only IDs, but the name of a lost machine is easier to know. When run as
+/// `etcdctl`, a number is always an ID.
 pub(super) async fn find(
     call: &Call,
     client: &Client,
     until: Option<Instant>,
     word: &str,
 ) -> Result<Option<u64>, Failure> {
-    // An empty word is refused. A member that has never started has an empty name, and an unset shell variable must not select it.
+    // An empty word is refused. A member that has never started has an empty name, and an unset shell
+    // variable must not select it.
     if word.is_empty() {
         return Err(unknown(call, word));
     }
@@ -35,7 +38,8 @@ pub(super) async fn find(
     if number.is_some() && !is_etcdctl_alias(call.command()) {
         return Ok(number);
     }
-    // If `word` can be an ID, a failure to list the members is ignored, because the change itself then reports why the cluster cannot make it.
+    // If `word` can be an ID, a failure to list the members is ignored, because the change itself then
+    // reports why the cluster cannot make it.
     let members = match client.call(MemberListRequest { linearizable: number.is_none() }, until).await {
         Err(_) if number.is_some() => return Ok(number),
         list => list?.members,
@@ -43,7 +47,8 @@ pub(super) async fn find(
     choose(&members, word)
 }
 
-/// Resolves `word` in a member list. A name such as `db1` is also a hexadecimal number, so an existing ID wins, then a name, and then the bare number.
+/// Resolves `word` in a member list. A name such as `db1` is also a hexadecimal number, so an existing ID
+/// wins, then a name, and then the bare number.
 fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
     if members.iter().any(|member| Some(member.id) == number) {
@@ -120,7 +125,8 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     ))
 }
 
-/// Runs `member remove`. With `--if-exists`, an unknown member is not an error, so that a script can be repeated.
+/// Runs `member remove`. With `--if-exists`, an unknown member is not an error, so that a script can be
+/// repeated.
 pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
     let word = argument(&call)?;
     let may_be_gone = call.flags.is_set("if-exists");
@@ -153,7 +159,8 @@ pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
     let response = match connected.send(MemberPromoteRequest { id }).await {
-        // The request is sent to the leader directly, because a follower cannot forward a client's certificate, and not every leader relies on the follower's check of it.
+        // The request is sent to the leader directly, because a follower cannot forward a client's
+        // certificate, and not every leader relies on the follower's check of it.
         Err(error) if error.is(api::Error::NotLeader) => {
             let leader = connected.send(StatusRequest {}).await?.leader;
             let members = connected.send(MemberListRequest { linearizable: false }).await?.members;

@@ -137,7 +137,8 @@ impl Mirror {
         }
     }
 
-    /// Copies all changes from a revision on. The changes of one transaction are written in one transaction, as far as `--max-txn-ops` allows.
+    /// Copies all changes from a revision on. The changes of one transaction are written in one transaction,
+    /// as far as `--max-txn-ops` allows.
     async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
         let (key, range_end) = self.range();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };

@@ -1,6 +1,8 @@
 //! `member prepare-rollout`, which the Helm chart runs before it changes the StatefulSet.
 //!
-//! The command observes the cluster, performs the step that [`plan`] chooses, and repeats both. It needs no access to Kubernetes: a pod's metrics port reports whether the pod is ready, without TLS or a login. An upgrade that changes the certificates or the password is therefore checked like any other.
+//! The command observes the cluster, performs the step that [`plan`] chooses, and repeats both. It needs no
+//! access to Kubernetes: a pod's metrics port reports whether the pod is ready, without TLS or a login. An
+//! upgrade that changes the certificates or the password is therefore checked like any other.
 
 mod plan;
 
@@ -58,7 +60,8 @@ struct StatefulSet {
 pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
     let set = StatefulSet::of(&call)?;
     let previous = std::env::var("CAIRN_PREVIOUS_REPLICAS").ok().and_then(|text| text.parse().ok());
-    // Invalid settings do not fail the command, since the pending change may be the one that creates their Secrets.
+    // Invalid settings do not fail the command, since the pending change may be the one that creates their
+    // Secrets.
     let settings = call.settings().await.map(|(settings, _)| Settings { report: |_| {}, ..settings });
     let began = Instant::now();
     let mut lasting = (None, began);
@@ -85,7 +88,8 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
         match step {
             Step::Proceed => return Ok(()),
             Step::Wait(WaitReason::NoPodReady) if lasted >= CONFIRMATION => return Ok(()),
-            // The wait for a new pod is limited, because the clock of its node may be ahead, which makes it look new for too long.
+            // The wait for a new pod is limited, because the clock of its node may be ahead, which makes it
+            // look new for too long.
             Step::Wait(WaitReason::JustStarted(_)) if lasted >= set.ready_after + CONFIRMATION => {
                 return Ok(());
             }
@@ -95,7 +99,8 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
                     match client.call(MemberRemoveRequest { id }, Some(Instant::now() + call.timeout())).await
                     {
                         Ok(_) => continue,
-                        // An error is only recorded, and the next round checks the member list. The response is lost if it has to come from the removed member.
+                        // An error is only recorded, and the next round checks the member list. The response
+                        // is lost if it has to come from the removed member.
                         Err(error) => cause = error.to_string(),
                     }
                 }

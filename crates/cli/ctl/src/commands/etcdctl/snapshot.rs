@@ -65,7 +65,8 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         if !is_cairn {
             return save_file(&client, endpoint, &path, format!("{path}.part")).await;
         }
-        // `cairn` downloads into a new directory, because `{path}.part`, the name that etcdctl uses, may be a file or a link of the operator's.
+        // `cairn` downloads into a new directory, because `{path}.part`, the name that etcdctl uses, may be a
+        // file or a link of the operator's.
         let dir = Path::new(&path).parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new("."));
         let scratch = Scratch::within(dir)

@@ -1,8 +1,11 @@
-//! Splits lines of interactive commands into words, exactly as etcdctl does: any other rule changes keys and values.
+//! Splits lines of interactive commands into words, exactly as etcdctl does: any other rule changes keys and
+//! values.
 
 use go_compat::{text, unquote};
 
-/// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. A word in double quotes is parsed as in Go, and a word in single quotes is literal. An unmatched quote is dropped.
+/// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. A word
+/// in double quotes is parsed as in Go, and a word in single quotes is literal. An unmatched quote is
+/// dropped.
 ///
 /// # Errors
 /// A word in double quotes has an invalid escape.
@@ -31,7 +34,8 @@ pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns the string and the rest of the line.
+/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns the string and the rest of the
+/// line.
 pub(crate) fn scan_quoted(line: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(rest) = line.strip_prefix('`') {
         let (word, rest) = rest.split_once('`')?;

@@ -43,11 +43,14 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     connected.show(&Printable::Txn(&response))
 }
 
-/// Standard input. As in etcdctl, it has a buffer of its own, so a `put` without a value does not read the following lines.
+/// Standard input. As in etcdctl, it has a buffer of its own, so a `put` without a value does not read the
+/// following lines.
 struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
 impl Lines {
-    /// Reads the next line of a list, or returns `None` at the empty line that ends the list. If the line has not arrived yet, another thread waits for it, so that the client meanwhile notices a member that stops.
+    /// Reads the next line of a list, or returns `None` at the empty line that ends the list. If the line has
+    /// not arrived yet, another thread waits for it, so that the client meanwhile notices a member that
+    /// stops.
     async fn next(&self) -> Result<Option<String>, Failure> {
         let has_arrived = self.0.lock().unwrap_or_else(PoisonError::into_inner).buffer().contains(&b'\n');
         let input = Arc::clone(&self.0);
@@ -65,7 +68,8 @@ impl Lines {
     }
 }
 
-/// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Any Unicode white space separates its parts, whereas only ASCII white space separates the words of a request.
+/// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Any Unicode white space
+/// separates its parts, whereas only ASCII white space separates the words of a request.
 fn compare(line: &str) -> Result<Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;

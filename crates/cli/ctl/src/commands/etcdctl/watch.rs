@@ -56,7 +56,8 @@ pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
     Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Splits the arguments into the keys and the command after `--`. The parser has removed the `--` from `args`, so its position is found in the raw `line`.
+/// Splits the arguments into the keys and the command after `--`. The parser has removed the `--` from
+/// `args`, so its position is found in the raw `line`.
 fn arguments(
     args: &[String],
     line: &[String],
@@ -169,7 +170,8 @@ async fn interactive(mut call: Call, env_range: &EnvRange) -> Result<(), Failure
     let (failed, mut failures) = mpsc::unbounded_channel();
     let mut watches: Vec<Arc<Notify>> = Vec::new();
     let (sender, mut lines) = mpsc::unbounded_channel();
-    // A read of standard input cannot be cancelled, so it runs on its own thread, which ends with the process.
+    // A read of standard input cannot be cancelled, so it runs on its own thread, which ends with the
+    // process.
     std::thread::spawn(move || {
         let mut line = Vec::new();
         while io::stdin().lock().read_until(b'\n', &mut line).is_ok()

@@ -31,7 +31,8 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     }
     if !request.serializable {
         cluster.require_current()?;
-        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to
+        // date.
         request.serializable = cluster.link().is_learner();
     }
     let client = cluster.link().client;

@@ -1,6 +1,8 @@
 //! `import`: writes the keys of a file.
 //!
-//! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a [`Decision`] for each key. The prompt and the writing are shared with `undo`. So a key that changes after the plan was made is left alone, and repeating the command resumes an import.
+//! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a
+//! [`Decision`] for each key. The prompt and the writing are shared with `undo`. So a key that changes after
+//! the plan was made is left alone, and repeating the command resumes an import.
 
 mod formats;
 mod probe;
@@ -236,7 +238,8 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Sends requests that change nothing, to find keys that the members would refuse. A dry run skips this, so that it needs only the permission to read.
+    /// Sends requests that change nothing, to find keys that the members would refuse. A dry run skips this,
+    /// so that it needs only the permission to read.
     async fn check_requests(&self) -> Result<(), Failure> {
         let Some((entry, decision)) = &self.largest else { return Ok(()) };
         self.probe().check_size(entry, write::request(&decision.step(entry.clone(), 0))).await?;
@@ -327,7 +330,8 @@ impl Plan for Import<'_> {
         report::shortfall(&self.decisions).map(|keys| format!("not everything was imported: {keys}").into())
     }
 
-    /// Prints the plan. The keys that it overwrites come last, so that they are still on the screen at the prompt.
+    /// Prints the plan. The keys that it overwrites come last, so that they are still on the screen at the
+    /// prompt.
     fn show(&self) -> Result<(), Failure> {
         self.list(|action| action != Action::Change)?;
         self.list(|action| action == Action::Change)?;
@@ -336,7 +340,8 @@ impl Plan for Import<'_> {
         consent::print_text(self.is_json, &format!("{summary}{}", left.unwrap_or_default()))
     }
 
-    /// Checks the quotas of the tenants and of the cluster. Exceeding the cluster's quota would stop all writers.
+    /// Checks the quotas of the tenants and of the cluster. Exceeding the cluster's quota would stop all
+    /// writers.
     async fn check(&self) -> Result<(), Failure> {
         for (tenant, growth) in self.tenants.iter().filter(|(_, growth)| *growth > 0) {
             let sum = Step { growth: *growth, ..Step::new(tenant.prefix.clone(), Action::PutBack, None, 0) };

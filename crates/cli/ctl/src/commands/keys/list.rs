@@ -1,6 +1,9 @@
 //! `ls`: one level of folders and keys.
 //!
-//! If a page ends inside a folder, the next page begins after that folder. Pages grow as for any list, so one request covers many small folders. Once a page of the full size lies within one folder, the pages start small again, so that little of a large folder is read. `-l` shows no value inside a folder, so values are requested only while the pages have keys outside of folders.
+//! If a page ends inside a folder, the next page begins after that folder. Pages grow as for any list, so one
+//! request covers many small folders. Once a page of the full size lies within one folder, the pages start
+//! small again, so that little of a large folder is read. `-l` shows no value inside a folder, so values are
+//! requested only while the pages have keys outside of folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +56,8 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     };
     let mut pages = open(&prefix);
     let mut response = pages.read().await;
-    // If the prefix is denied, it is retried with the separator, because a role usually grants `/app/`, which covers less than `/app`.
+    // If the prefix is denied, it is retried with the separator, because a role usually grants `/app/`, which
+    // covers less than `/app`.
     let is_denied = response.as_ref().is_err_and(|error| error.is(api::Error::PermissionDenied));
     if is_denied && !prefix.ends_with(&separator) {
         pages = open(&Bytes::from([&prefix[..], &separator[..]].concat()));
@@ -87,7 +91,8 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     if table.rows.is_empty() { Ok(()) } else { table.print() }
 }
 
-/// Chooses the start and size of the page after these entries, and whether it has values. Removes the entries that it must read again.
+/// Chooses the start and size of the page after these entries, and whether it has values. Removes the entries
+/// that it must read again.
 fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool) {
     let first_key = entries.iter().enumerate().find_map(|(at, entry)| match entry {
         Entry::Key(pair) => Some((at, pair.key.clone())),
@@ -109,7 +114,8 @@ fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool
     }
 }
 
-/// Groups the keys of a page into entries. A separator directly after the prefix does not count as a level, so `/app` lists the contents of `/app/`.
+/// Groups the keys of a page into entries. A separator directly after the prefix does not count as a level,
+/// so `/app` lists the contents of `/app/`.
 fn entries(pairs: Vec<KeyValue>, prefix: &[u8], separator: &[u8]) -> Vec<Entry> {
     let start = prefix.len() + usize::from(!prefix.ends_with(separator));
     let mut entries = Vec::with_capacity(pairs.len());
@@ -171,7 +177,8 @@ impl Entry {
     }
 }
 
-/// Formats the beginning of a value on one line. A Kubernetes object gets only a placeholder, because it could show a Secret.
+/// Formats the beginning of a value on one line. A Kubernetes object gets only a placeholder, because it
+/// could show a Secret.
 fn one_line(value: &[u8]) -> String {
     if kubernetes::can_render(value) {
         return "(Kubernetes object)".to_owned();

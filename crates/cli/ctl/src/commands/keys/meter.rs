@@ -5,7 +5,8 @@ use crate::base::human;
 /// The number of keys between two updates. A command with fewer keys shows no progress.
 const STEP: usize = 2_000;
 
-/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value is dropped.
+/// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value
+/// is dropped.
 pub(super) struct Meter {
     phase: &'static str,
     shown: usize,

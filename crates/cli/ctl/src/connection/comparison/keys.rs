@@ -1,6 +1,8 @@
 //! Compares the keys of members by their hashes at one revision.
 //!
-//! Two hashes are comparable if both members have compacted to the same revision, and a key exists at the hashed revision. Without any key, etcd also hashes the rows that a running compaction has yet to delete. A difference is reported only when a second comparison finds one too.
+//! Two hashes are comparable if both members have compacted to the same revision, and a key exists at the
+//! hashed revision. Without any key, etcd also hashes the rows that a running compaction has yet to delete. A
+//! difference is reported only when a second comparison finds one too.
 
 use std::time::Duration;
 
@@ -42,7 +44,8 @@ struct NoHash {
     is_denied: bool,
 }
 
-/// Compares voters, given with their names. While their hashes are not comparable, it retries for up to `max_wait`.
+/// Compares voters, given with their names. While their hashes are not comparable, it retries for up to
+/// `max_wait`.
 pub(crate) async fn compare(members: &[(String, Link)], max_wait: Duration) -> Keys {
     let until = Instant::now() + max_wait;
     let mut has_differed = false;
@@ -79,7 +82,8 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
             break;
         }
     }
-    // All members have the lowest revision. Unless a member is behind, that revision includes every write that was committed before this comparison.
+    // All members have the lowest revision. Unless a member is behind, that revision includes every write
+    // that was committed before this comparison.
     let revision = statuses().await?.iter().map(|status| status.header.unwrap_or_default().revision).min();
     let revision = revision.unwrap_or(0);
     let hashes = try_join_all(members.iter().map(|(member, link)| async move {
@@ -97,7 +101,8 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
                 .to_owned(),
         ));
     }
-    // Different hashes are reported even if a member is behind, because the others may refuse that member precisely for its different data.
+    // Different hashes are reported even if a member is behind, because the others may refuse that member
+    // precisely for its different data.
     Ok(behind.filter(|_| !matches!(keys, Keys::Different(_))).map_or(keys, Keys::NotCompared))
 }
 

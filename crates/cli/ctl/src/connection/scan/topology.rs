@@ -1,4 +1,5 @@
-//! Derives the members, replicas and problems of a cluster from the responses that a scan has collected. The result depends only on the responses, and not on their order.
+//! Derives the members, replicas and problems of a cluster from the responses that a scan has collected. The
+//! result depends only on the responses, and not on their order.
 
 #[cfg(test)]
 mod tests;
@@ -36,9 +37,11 @@ pub(super) struct Process {
     /// Whether a quorum has confirmed that the process is up to date.
     pub(super) has_quorum: bool,
     pub(super) overview: Result<OverviewResponse, String>,
-    /// The process's member list, in which a replica includes itself. Empty if the process refuses the request.
+    /// The process's member list, in which a replica includes itself. Empty if the process refuses the
+    /// request.
     pub(super) members: Vec<Member>,
-    /// Whether a comparison with the anchor has shown that the process belongs to another cluster with the same ID.
+    /// Whether a comparison with the anchor has shown that the process belongs to another cluster with the
+    /// same ID.
     pub(super) is_twin: bool,
 }
 
@@ -178,7 +181,8 @@ impl Process {
         }
     }
 
-    /// Whether this member and the anchor report states that two members of one cluster cannot have. This check works for etcd too.
+    /// Whether this member and the anchor report states that two members of one cluster cannot have. This
+    /// check works for etcd too.
     fn contradicts(&self, anchor: &Process) -> bool {
         if self.is_replica() || anchor.is_replica() {
             return false;
@@ -193,7 +197,8 @@ impl Process {
         if !is_current || !anchor.has_quorum || self.members.is_empty() {
             return false;
         }
-        // This may still be one cluster whose member lists differ. This member's list then lacks the anchor, or has a learner that never started at the anchor's peer URLs.
+        // This may still be one cluster whose member lists differ. This member's list then lacks the anchor,
+        // or has a learner that never started at the anchor's peer URLs.
         let peer_urls = anchor.listed(anchor.id()).map(|member| &member.peer_ur_ls);
         let has_its_place =
             |one: &Member| one.is_learner && one.name.is_empty() && Some(&one.peer_ur_ls) == peer_urls;
@@ -211,12 +216,14 @@ impl Process {
     }
 }
 
-/// Chooses the anchor: the named address whose process is best informed about the cluster. IDs break ties, and then addresses.
+/// Chooses the anchor: the named address whose process is best informed about the cluster. IDs break ties,
+/// and then addresses.
 pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
     let named = visits.iter().filter(|visit| visit.is_named);
     let processes = named.filter_map(|visit| Some((visit.address.as_str(), visit.process()?)));
     let best = processes.max_by_key(|&(address, one)| {
-        // The criteria are compared in the order of the tuple below. A fenced cluster has been replaced by a promoted replica.
+        // The criteria are compared in the order of the tuple below. A fenced cluster has been replaced by a
+        // promoted replica.
         let is_informed = (!one.members.is_empty(), one.has_quorum, !one.is_fenced());
         let votes = (!one.is_replica(), !one.status.is_learner);
         let progress = if one.has_quorum { 0 } else { one.status.raft_applied_index };
@@ -225,7 +232,8 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
             is_informed,
             votes,
             progress,
-            // If member lists differ, the wrong list has a nameless learner that never started instead of a member, so more names are better.
+            // If member lists differ, the wrong list has a nameless learner that never started instead of a
+            // member, so more names are better.
             (one.members.iter().filter(|member| !member.name.is_empty()).count(), one.members.len()),
             is_able,
             Reverse((one.cluster_id(), one.id(), address)),
@@ -235,7 +243,8 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
 }
 
 impl Topology {
-    /// Draws the conclusions of a scan. `anchor` is the process at `address`, and `reports` are the reports that it has fetched from its peers.
+    /// Draws the conclusions of a scan. `anchor` is the process at `address`, and `reports` are the reports
+    /// that it has fetched from its peers.
     pub(super) fn of(
         address: &str,
         anchor: &Process,
@@ -243,7 +252,8 @@ impl Topology {
         reports: &[MemberReport],
     ) -> Topology {
         let mut visits: Vec<&Visit> = visits.iter().collect();
-        // A process with several addresses is listed under the first one in this order: the anchor's address, named addresses, others.
+        // A process with several addresses is listed under the first one in this order: the anchor's address,
+        // named addresses, others.
         visits.sort_by_key(|&visit| (visit.address != address, !visit.is_named, &visit.address));
         let mut topology = Topology::default();
         let mut present: BTreeMap<u64, (&Visit, &Process)> = BTreeMap::new();
@@ -336,7 +346,8 @@ impl Topology {
         }
     }
 
-    /// Records a finding for a named endpoint at which nothing serves, unless the row of an absent member already reports that endpoint.
+    /// Records a finding for a named endpoint at which nothing serves, unless the row of an absent member
+    /// already reports that endpoint.
     fn add_unserved(&mut self, Visit { address, found, .. }: &Visit) {
         let (kind, text) = match found {
             Found::Process(_) => return,
@@ -362,7 +373,8 @@ impl Topology {
         };
         for row in &self.members {
             let against = witnesses(row);
-            // A member with a wrong secret reports that all others lack its secret. So a member is blamed only if no fewer members report it than report one of its accusers.
+            // A member with a wrong secret reports that all others lack its secret. So a member is blamed
+            // only if no fewer members report it than report one of its accusers.
             if against.iter().any(|other| witnesses(other).len() <= against.len()) {
                 let names: Vec<&str> = against.iter().map(|other| other.name.as_str()).collect();
                 let is_admitted = against
@@ -431,7 +443,8 @@ fn leads_elsewhere(address: &str, relation: Relation) -> String {
     )
 }
 
-/// Builds the row of a member that has responded at no address. The row names the address that is most likely the member's own.
+/// Builds the row of a member that has responded at no address. The row names the address that is most likely
+/// the member's own.
 fn absent(
     listed: &Member,
     all: &[Member],
@@ -444,7 +457,8 @@ fn absent(
         (owners, visit.process().is_some(), !matches!(visit.found, Found::Waiting(_)))
     });
     let lost = report.filter(|report| !report.is_reachable);
-    // A new member knows that it is a learner only once it has the cluster's data, so the role is taken from the member list.
+    // A new member knows that it is a learner only once it has the cluster's data, so the role is taken from
+    // the member list.
     let overview = report.and_then(|report| report.overview.clone());
     let overview = overview.map(|own| OverviewResponse { is_learner: listed.is_learner, ..own });
     let why = match (likeliest, lost) {

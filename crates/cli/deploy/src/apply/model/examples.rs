@@ -1,4 +1,5 @@
-//! Examples for facts that the randomized model does not generate. Each refusal is tested beside the most similar case that is allowed.
+//! Examples for facts that the randomized model does not generate. Each refusal is tested beside the most
+//! similar case that is allowed.
 
 use super::*;
 use crate::apply::facts::{Facts, Machine, Server, Share};

@@ -1,4 +1,5 @@
-//! Tests the guarantees of `apply` for machines that are unfit, full or removed, and after an unfinished creation.
+//! Tests the guarantees of `apply` for machines that are unfit, full or removed, and after an unfinished
+//! creation.
 
 use super::*;
 use crate::apply::facts::Share;
@@ -11,7 +12,8 @@ fn running(members: usize, standbys: usize) -> Model {
 }
 
 impl Model {
-    /// Keeps an empty machine from working, in one of four ways. Returns a part of the expected error message.
+    /// Keeps an empty machine from working, in one of four ways. Returns a part of the expected error
+    /// message.
     fn spoil(&mut self, host: &str, way: usize) -> &'static str {
         let node = self.node(host);
         node.is_unfit = true;

@@ -1,4 +1,5 @@
-//! Machines and a cluster in memory. They perform every action that a run requests, and assert that it was safe.
+//! Machines and a cluster in memory. They perform every action that a run requests, and assert that it was
+//! safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,8 @@ pub(super) struct Node {
     pub is_off: bool,
     pub lacks_ssh: bool,
     pub is_full: bool,
-    /// Whether the machine cannot work: its ports are in use, its name does not resolve, or its directory is inaccessible.
+    /// Whether the machine cannot work: its ports are in use, its name does not resolve, or its directory is
+    /// inaccessible.
     pub is_unfit: bool,
     /// The CAs that the process has had, whose connections may still be open.
     pub trusted: BTreeSet<String>,
@@ -61,7 +63,8 @@ pub(super) struct Model {
     pub performed: BTreeSet<(Action, String)>,
     /// Whether this run has revoked machines, a step that includes the installation of the lists.
     pub has_revoked: bool,
-    /// False if a fault has happened since the last observation. A run cannot know of such a fault, so the quorum is then not asserted.
+    /// False if a fault has happened since the last observation. A run cannot know of such a fault, so the
+    /// quorum is then not asserted.
     is_observed: bool,
     now: u64,
 }
@@ -127,7 +130,8 @@ impl Model {
             .unwrap_or_default()
     }
 
-    /// Simulates what the servers do by themselves: creating the cluster, joining it, and exiting after their removal.
+    /// Simulates what the servers do by themselves: creating the cluster, joining it, and exiting after their
+    /// removal.
     fn advance(&mut self) {
         for host in Vec::from_iter(
             self.nodes
@@ -194,7 +198,8 @@ impl Model {
         if self.has_lost_lock { Err("a lock is lost".to_owned()) } else { Ok(()) }
     }
 
-    /// Runs `change`, and asserts the invariants that every change must keep. The second argument of `change` is false if the step is to fail halfway.
+    /// Runs `change`, and asserts the invariants that every change must keep. The second argument of `change`
+    /// is false if the step is to fail halfway.
     fn guarded(&mut self, host: &str, change: impl FnOnce(&mut Model, bool)) -> Result<(), String> {
         self.event()?;
         let failure = self.failure.take();
@@ -220,7 +225,8 @@ impl Model {
         failure.map_or(Ok(()), |_| Err("a command has failed".to_owned()))
     }
 
-    /// Changes the variables to what a machine reports: a value that the folder does not have appears only as a digest.
+    /// Changes the variables to what a machine reports: a value that the folder does not have appears only as
+    /// a digest.
     fn seal(&self, variables: &mut Variables) {
         let configs = || self.operator.goal.configs.values();
         let stand_in = |text: &str| {

@@ -1,4 +1,5 @@
-//! Performs the steps that withdraw access, such as installing a revocation list. These steps continue on the other machines after one machine has failed. No other kind of step runs after a failure.
+//! Performs the steps that withdraw access, such as installing a revocation list. These steps continue on the
+//! other machines after one machine has failed. No other kind of step runs after a failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use super::{World, verify, why_not_approved};
 use crate::apply::facts::{Facts, Goal, listed};
 use crate::apply::plan::{Action, Plan, Step, client_list, plan};
 
-/// Performs a step that withdraws access. If a machine fails, or if only the revocation list for clients could be installed, this performs all remaining steps of that kind, and then fails.
+/// Performs a step that withdraws access. If a machine fails, or if only the revocation list for clients
+/// could be installed, this performs all remaining steps of that kind, and then fails.
 pub(super) fn withdraw(
     world: &mut dyn World,
     goal: &Goal,
@@ -31,7 +33,8 @@ pub(super) fn withdraw(
 struct Failures {
     /// The machines on which a step has failed, each with the error. They count as unreachable from then on.
     hosts: BTreeMap<String, String>,
-    /// Set if a machine has got its files, and no longer responds. The same files could stop the other machines, so only the list for clients is still installed.
+    /// Set if a machine has got its files, and no longer responds. The same files could stop the other
+    /// machines, so only the list for clients is still installed.
     verification_error: Option<String>,
 }
 
@@ -47,7 +50,8 @@ impl Failures {
         }
     }
 
-    /// Performs the remaining approved steps that withdraw access, as far as the plan still allows them. Returns the error message of the run.
+    /// Performs the remaining approved steps that withdraw access, as far as the plan still allows them.
+    /// Returns the error message of the run.
     fn finish_withdrawals(
         mut self,
         world: &mut dyn World,

@@ -1,6 +1,7 @@
 //! Chooses where a container has its data.
 //!
-//! A relative data directory means a different place in each image that Cairn's image can replace, since their working directories differ. Starts and restores choose among those places by this table.
+//! A relative data directory means a different place in each image that Cairn's image can replace, since
+//! their working directories differ. Starts and restores choose among those places by this table.
 //!
 //! | Of these places | The choice |
 //! |---|---|
@@ -18,7 +19,8 @@ use super::MARKER;
 use crate::config::directories::{Directories, occupied};
 use crate::config::load::System;
 
-/// The working directory of Cairn's image. The next three constants are those of etcd's image, of older etcd images, and of Bitnami's image.
+/// The working directory of Cairn's image. The next three constants are those of etcd's image, of older etcd
+/// images, and of Bitnami's image.
 pub(super) const CAIRN: &str = "/var/lib/cairn";
 const ETCD: &str = "/var/lib/etcd";
 const OLD_ETCD: &str = "/";
@@ -47,7 +49,8 @@ impl Mounts {
     }
 }
 
-/// Changes the working directory to that of etcd's image if that has files or a volume, and Cairn's is empty. All commands then resolve relative paths as they did in etcd's image.
+/// Changes the working directory to that of etcd's image if that has files or a volume, and Cairn's is empty.
+/// All commands then resolve relative paths as they did in etcd's image.
 pub fn enter_working_dir() {
     let has_files = |dir: &str| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     let is_volume = |dir: &str| Mounts::read(&|path| std::fs::read(path)).is_on_volume(dir.as_ref());
@@ -66,7 +69,8 @@ pub(crate) fn has_default_home() -> bool {
     std::env::var_os(MARKER).is_some() && home() == Path::new(CAIRN)
 }
 
-/// Chooses the place for `dirs` by the table in the module's header. `with_bitnami` is true if Bitnami's image would ignore the data directory of `dirs`.
+/// Chooses the place for `dirs` by the table in the module's header. `with_bitnami` is true if Bitnami's
+/// image would ignore the data directory of `dirs`.
 pub(crate) fn choose(
     dirs: &Directories,
     with_bitnami: bool,

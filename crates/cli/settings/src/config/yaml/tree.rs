@@ -1,11 +1,16 @@
 //! A YAML document as a tree with line numbers.
 //!
-//! The parser is a port of libyaml, as is etcd's. It rejects a few forms that etcd's parser accepts, such as `{a:, b:}`, and the error names the line. The tree is interpreted as in etcd: only the first document counts, the later of two equal keys counts, and a merge key (`<<: *name`) inserts the keys of its mapping at its position.
+//! The parser is a port of libyaml, as is etcd's. It rejects a few forms that etcd's parser accepts, such as
+//! `{a:, b:}`, and the error names the line. The tree is interpreted as in etcd: only the first document
+//! counts, the later of two equal keys counts, and a merge key (`<<: *name`) inserts the keys of its mapping
+//! at its position.
 //!
-//! The parsers of YAML 1.2 (`granit-parser`, `saphyr-parser`, `yaml-rust2`) accept `{a:, b:}`. But they reject other forms that
-//! etcd reads, such as `name: "a"# comment`, or a list in brackets that is indented with tabs.
+//! The parsers of YAML 1.2 (`granit-parser`, `saphyr-parser`, `yaml-rust2`) accept `{a:, b:}`. But they
+//! reject other forms that etcd reads, such as `name: "a"# comment`, or a list in brackets that is indented
+//! with tabs.
 //!
-//! The tree is built here because no library fits: those for serde lose the line numbers, and others follow YAML 1.2, where `yes` is a string and `010` is ten.
+//! The tree is built here because no library fits: those for serde lose the line numbers, and others follow
+//! YAML 1.2, where `yes` is a string and `010` is ten.
 
 use std::collections::HashMap;
 use std::io::Cursor;
@@ -18,7 +23,8 @@ const MAX_DEPTH: usize = 64;
 
 const TAG: &str = "tag:yaml.org,2002:";
 
-/// Replaces a `!` that would make the parser panic: see [`hide_tags_before_commas`]. Unicode reserves this character for internal use.
+/// Replaces a `!` that would make the parser panic: see [`hide_tags_before_commas`]. Unicode reserves this
+/// character for internal use.
 const HIDDEN_TAG: &str = "\u{fdd0}";
 
 /// A value in the file.
@@ -210,7 +216,8 @@ impl<'a> Documents<'a> {
     }
 }
 
-/// Hides each `!` that may begin a tag with a comma right behind it, since libyaml-safer 0.3 panics at such a tag.
+/// Hides each `!` that may begin a tag with a comma right behind it, since libyaml-safer 0.3 panics at such a
+/// tag.
 fn hide_tags_before_commas(text: &str) -> String {
     let mut hidden = String::with_capacity(text.len());
     for word in text.split_inclusive(char::is_whitespace) {

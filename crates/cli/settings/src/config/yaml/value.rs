@@ -1,8 +1,8 @@
 //! Converts a YAML value to the value of a flag.
 //!
-//! etcd's reader requires numbers as numbers, durations as nanoseconds, some lists as lists and others as text with
-//! commas. All of that is accepted, and also other forms with a clear meaning: `"100"` for 100, `30s`, `7d`, `8GiB`, one word for a
-//! list, a list for text with commas, a mapping for feature gates.
+//! etcd's reader requires numbers as numbers, durations as nanoseconds, some lists as lists and others as
+//! text with commas. All of that is accepted, and also other forms with a clear meaning: `"100"` for 100,
+//! `30s`, `7d`, `8GiB`, one word for a list, a list for text with commas, a mapping for feature gates.
 
 use std::rc::Rc;
 
@@ -50,7 +50,8 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
 /// Why a text is not a value of a flag.
 #[derive(Debug, thiserror::Error)]
 pub enum ValueError {
-    /// The flag has no additional forms, and the parser of the command line has refused the text with this message.
+    /// The flag has no additional forms, and the parser of the command line has refused the text with this
+    /// message.
     #[error("{0}")]
     Refused(String),
     /// The text, which is the second field, has none of the forms that the first field describes.
@@ -58,7 +59,8 @@ pub enum ValueError {
     NoForm(&'static str, String),
 }
 
-/// Rewrites a value in one of the additional forms, such as `7d` or `8GiB`, into the form that the command line accepts. A value that already has that form is returned unchanged.
+/// Rewrites a value in one of the additional forms, such as `7d` or `8GiB`, into the form that the command
+/// line accepts. A value that already has that form is returned unchanged.
 ///
 /// # Errors
 /// The value is invalid in all forms.
@@ -109,7 +111,8 @@ fn boolean(word: &str) -> Option<bool> {
     }
 }
 
-/// A whole number of YAML 1.1: `8_589`, `0x10`, `010` for 8, and `8.5e+03`, which templates write for large numbers.
+/// A whole number of YAML 1.1: `8_589`, `0x10`, `010` for 8, and `8.5e+03`, which templates write for large
+/// numbers.
 fn integer(word: &str) -> Option<i128> {
     let plain = word.replace('_', "");
     if let Ok(number) = number::integer(&plain, i128::from(i64::MIN), i128::from(u64::MAX)) {
@@ -121,7 +124,8 @@ fn integer(word: &str) -> Option<i128> {
     if number.abs() < 1e21 { number.to_string().parse().ok() } else { None }
 }
 
-/// A number for a flag, if it is in the flag's range. A flag for time also accepts a duration, and one for bytes a size.
+/// A number for a flag, if it is in the flag's range. A flag for time also accepts a duration, and one for
+/// bytes a size.
 fn number_for(flag: &Flag, word: &str) -> Option<i128> {
     let of_duration = || {
         let unit = match flag.kind {
@@ -137,7 +141,8 @@ fn number_for(flag: &Flag, word: &str) -> Option<i128> {
     flag.kind.range().contains(&number).then_some(number)
 }
 
-/// A duration as on the command line, in nanoseconds. It may also have blanks, days and weeks: `7d`, `1d 12h`, `2w`.
+/// A duration as on the command line, in nanoseconds. It may also have blanks, days and weeks: `7d`,
+/// `1d 12h`, `2w`.
 fn with_days(word: &str) -> Option<i64> {
     go_compat::duration::parse_with_days(&word.replace(' ', ""))?.try_into().ok()
 }
@@ -160,8 +165,8 @@ fn words(node: &Node) -> Option<Vec<String>> {
     }
 }
 
-/// The text for a flag. A flag for a comma-separated list also accepts a YAML list, and a flag for pairs or JSON also accepts
-/// a mapping.
+/// The text for a flag. A flag for a comma-separated list also accepts a YAML list, and a flag for pairs or
+/// JSON also accepts a mapping.
 fn text(flag: &Flag, node: &Node) -> Option<String> {
     let is_pairs = matches!(flag.kind, Kind::Gates) || flag.name == "initial-cluster";
     let is_list = is_pairs || matches!(flag.kind, Kind::Urls | Kind::Origins | Kind::Set);

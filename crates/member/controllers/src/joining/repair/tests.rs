@@ -10,8 +10,8 @@ fn url(id: u64) -> String {
 
 /// One letter for each member, with ids from 1. Member 1 leads.
 ///
-/// `V` is a healthy voter, `L` a healthy learner, `D` a damaged voter that runs, `B` a voter that is behind, `N` one that has just
-/// connected, and `-` one that is down.
+/// `V` is a healthy voter, `L` a healthy learner, `D` a damaged voter that runs, `B` a voter that is behind,
+/// `N` one that has just connected, and `-` one that is down.
 fn cluster(letters: &str) -> (Cluster, View) {
     let mut cluster = Cluster::default();
     let mut view = View { leader: 1, committed: Index(10), learner_limit: 2, ..View::default() };

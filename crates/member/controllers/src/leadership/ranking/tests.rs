@@ -177,7 +177,8 @@ fn a_member_without_a_report_is_ranked_by_the_probes_of_the_others() {
     assert_eq!(poll.ranking()[0], 2, "it may be back before the next survey");
 }
 
-/// Member 0 leads, and is far from the others. The qualities are those of the links 0–1, 0–2 and 1–2, each judged at one end.
+/// Member 0 leads, and is far from the others. The qualities are those of the links 0–1, 0–2 and 1–2, each
+/// judged at one end.
 fn with_links(qualities: [Quality; 3]) -> VoterPoll {
     let mut poll = Model::new(1, &[30, 0, 2]).poll();
     for ((from, to), quality) in [(1, 0), (0, 2), (1, 2)].into_iter().zip(qualities) {

@@ -1,4 +1,5 @@
-//! The problems of a full or nearly full quota, each with the operator's next step. The step depends on what fills the quota, and changes as the operator proceeds.
+//! The problems of a full or nearly full quota, each with the operator's next step. The step depends on what
+//! fills the quota, and changes as the operator proceeds.
 
 use api::binary_size;
 use api::cairnpb::Problem;
@@ -14,7 +15,8 @@ use super::name;
 /// An upper bound of the bytes that a row occupies in the database in addition to its record.
 const ROW_OVERHEAD: u64 = 64;
 
-/// The problem for the `NOSPACE` alarm of the member named `who`. All members have the same data, so the advice follows from this member's database.
+/// The problem for the `NOSPACE` alarm of the member named `who`. All members have the same data, so the
+/// advice follows from this member's database.
 pub(super) fn reached(member: &Member, who: &str) -> Problem {
     let problem =
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
@@ -28,11 +30,13 @@ pub(super) fn reached(member: &Member, who: &str) -> Problem {
     }
 }
 
-/// Explains how writes resume once there is room. Each member clears only its own alarm, and any alarm stops all writes, so all alarms are considered.
+/// Explains how writes resume once there is room. Each member clears only its own alarm, and any alarm stops
+/// all writes, so all alarms are considered.
 fn resumption(member: &Member) -> String {
     let cluster = member.cluster();
     let alarms = member.alarms();
-    // Removed members are ignored, because any member clears their alarms. A replica ignores all members, because it has no connections that show their state.
+    // Removed members are ignored, because any member clears their alarms. A replica ignores all members,
+    // because it has no connections that show their state.
     let is_peer =
         |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
     let peers: Vec<u64> =
@@ -68,7 +72,8 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     let cluster = member.cluster();
     let revision = store.current_revision();
     let compacted = store.compact_revision();
-    // While space is short, the real compaction follows the highest floor, whatever the other floors and --keep-history ask for.
+    // While space is short, the real compaction follows the highest floor, whatever the other floors and
+    // --keep-history ask for.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
     let sizes = store.sizes(&KeyRange::all());
     // Removed rows leave the index at once, but the size in use falls only with the next flush.
@@ -79,7 +84,8 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
             .instead("A compaction is freeing space. Check again in a moment.")
             .run("cairn status");
     }
-    // The share of current versions in the bytes estimates the size after a compaction, since old and current versions have about the same overhead.
+    // The share of current versions in the bytes estimates the size after a compaction, since old and current
+    // versions have about the same overhead.
     let used = percent(member.backend().size_in_use(), member.quota());
     let compaction_suffices = used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes);
     if compacted < revision && compaction_suffices {

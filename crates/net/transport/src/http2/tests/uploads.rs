@@ -55,7 +55,8 @@ enum Link {
     Proxy,
 }
 
-/// Sends `count` uploads on each connection, a frame of each in turn. Returns how many succeed, and how many are refused.
+/// Sends `count` uploads on each connection, a frame of each in turn. Returns how many succeed, and how many
+/// are refused.
 async fn burst(clients: &mut [SendRequest<Bytes>], count: usize, link: Link) -> (usize, usize) {
     let calls = (0..count * clients.len()).map(|at| begin(&mut clients[at / count], "/upload"));
     let (responses, mut streams): (Vec<_>, VecDeque<_>) =
@@ -132,7 +133,8 @@ async fn a_client_that_stops_sending_causes_no_refusal_for_another() {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_long_request_settles_the_window_and_it_never_shrinks() {
-    // The limit in MiB, the first requests with their link, and the windows of an unread and a read stream in KiB.
+    // The limit in MiB, the first requests with their link, and the windows of an unread and a read stream in
+    // KiB.
     for (limit, count, link, window, wide) in [
         (512, 1, Link::Direct(1), 256, 256),
         (512, 1, Link::Direct(2), 256, 1024),

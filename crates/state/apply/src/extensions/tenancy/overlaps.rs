@@ -1,6 +1,8 @@
-//! Detects accidental overlaps of tenants. The prefix `/cp1` also covers the keys of `/cp10`, so the user of the first tenant could access the keys of the second.
+//! Detects accidental overlaps of tenants. The prefix `/cp1` also covers the keys of `/cp10`, so the user of
+//! the first tenant could access the keys of the second.
 //!
-//! A request that would create an overlap is refused before it is proposed. Applying an entry does not check for overlaps, so stored tenants may have them.
+//! A request that would create an overlap is refused before it is proposed. Applying an entry does not check
+//! for overlaps, so stored tenants may have them.
 
 use api::cairnpb::ChangeTenantRequest;
 use tty::shell::word;
@@ -17,7 +19,9 @@ pub fn ends_with_separator(prefix: &[u8]) -> bool {
 
 /// A tenant with a user, and one inside its prefix by accident, as with `/cp1` and `/cp10`.
 ///
-/// Nesting counts as intended, and is no overlap, if the outer prefix ends with a slash or a colon, or if the inner prefix continues it with a slash. Other punctuation does not count, since it also occurs within names.
+/// Nesting counts as intended, and is no overlap, if the outer prefix ends with a slash or a colon, or if the
+/// inner prefix continues it with a slash. Other punctuation does not count, since it also occurs within
+/// names.
 #[derive(Clone, Copy, Debug)]
 pub struct Overlap<'a> {
     /// The tenant with the shorter prefix.
@@ -32,7 +36,9 @@ impl Overlap<'_> {
         format!("cairn tenant set {} {}", self.outer.name, self.flag())
     }
 
-    /// The `--prefix` flag that removes the overlap: the outer prefix with a separator appended. That is the last separator in the outer prefix, or else the first in the rest of the inner prefix, or else a slash.
+    /// The `--prefix` flag that removes the overlap: the outer prefix with a separator appended. That is the
+    /// last separator in the outer prefix, or else the first in the rest of the inner prefix, or else a
+    /// slash.
     fn flag(&self) -> String {
         let (name, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
         let separator = name.iter().rev().chain(rest).find(|byte| SEPARATORS.contains(byte));
@@ -89,7 +95,8 @@ impl Tenants {
     /// As [`Tenants::check`], for a request that is not in the log yet.
     ///
     /// # Errors
-    /// Those of [`Tenants::check`], or the request would create a new overlap, which exposes a tenant's keys to another user.
+    /// Those of [`Tenants::check`], or the request would create a new overlap, which exposes a tenant's keys
+    /// to another user.
     pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, InvalidTenant> {
         let Some(tenant) = self.check(request)? else { return Ok(None) };
         let exposure = |overlap: &Overlap<'_>| (overlap.outer.user.clone(), overlap.inner.name.clone());

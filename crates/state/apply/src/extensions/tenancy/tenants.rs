@@ -7,7 +7,9 @@ use api::cairnpb::ChangeTenantRequest;
 use api::tenants::COMPACTION_COUNTER;
 use bytes::Bytes;
 
-/// The maximum length of a tenant's name. The name is part of the key in which the tenant's kube-apiserver counts its compactions, and that key must be short enough for [`crate::quota::is_counter_update`] to exempt it from the quota.
+/// The maximum length of a tenant's name. The name is part of the key in which the tenant's kube-apiserver
+/// counts its compactions, and that key must be short enough for [`crate::quota::is_counter_update`] to
+/// exempt it from the quota.
 const MAX_NAME: usize = crate::quota::MAX_COUNTER - COMPACTION_COUNTER.len() - 1;
 
 /// The longest prefix and user name, in bytes.
@@ -34,7 +36,8 @@ pub struct Tenant {
     /// The tenant's user, which has its own compaction floor; empty for none.
     #[prost(string, tag = "4")]
     pub user: String,
-    /// The hard limit on the tenant's size, above `quota`. Up to it, existing keys may still grow a little, because Kubernetes updates an object in order to delete it.
+    /// The hard limit on the tenant's size, above `quota`. Up to it, existing keys may still grow a little,
+    /// because Kubernetes updates an object in order to delete it.
     #[prost(uint64, tag = "5")]
     pub ceiling: u64,
     /// The bytes that may be written to the tenant's keys per second; 0 for no limit.
@@ -43,7 +46,8 @@ pub struct Tenant {
 }
 
 impl Tenant {
-    /// Sets the ceiling a tenth above the quota, or a tenth above the tenant's current `size` if that exceeds the quota already.
+    /// Sets the ceiling a tenth above the quota, or a tenth above the tenant's current `size` if that exceeds
+    /// the quota already.
     pub(super) fn with_ceiling(self, size: u64) -> Tenant {
         let base = self.quota.max(size);
         Tenant { ceiling: base.saturating_add(base / 10), ..self }
@@ -54,7 +58,8 @@ impl Tenant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenants {
     list: Vec<Tenant>,
-    /// The prefix of each tenant in `list`, which every put searches. It is stored apart and compactly, so that it stays in the processor's cache.
+    /// The prefix of each tenant in `list`, which every put searches. It is stored apart and compactly, so
+    /// that it stays in the processor's cache.
     prefixes: Vec<Prefix>,
     prefix_bytes: Vec<u8>,
     by_user: BTreeMap<String, usize>,
@@ -140,7 +145,8 @@ impl Tenants {
     pub fn containing(&self, key: &[u8]) -> impl Iterator<Item = usize> {
         let bytes =
             |Prefix { bytes, .. }: &Prefix| &self.prefix_bytes[bytes.start as usize..bytes.end as usize];
-        // Any tenant that contains the key is either the last tenant that sorts at or before the key, or an ancestor of that tenant.
+        // Any tenant that contains the key is either the last tenant that sorts at or before the key, or an
+        // ancestor of that tenant.
         let before = self.prefixes.partition_point(|prefix| bytes(prefix) <= key).checked_sub(1);
         std::iter::successors(before, |&at| Some(self.prefixes[at].parent? as usize))
             .skip_while(move |&at| !key.starts_with(bytes(&self.prefixes[at])))
@@ -160,7 +166,8 @@ impl Tenants {
         self.by_user.keys().map(String::as_str)
     }
 
-    /// Validates a request, and returns the tenant as it will be afterwards, without its ceiling. Returns `None` if the request removes the tenant.
+    /// Validates a request, and returns the tenant as it will be afterwards, without its ceiling. Returns
+    /// `None` if the request removes the tenant.
     ///
     /// # Errors
     /// What is wrong with the request, for the operator.

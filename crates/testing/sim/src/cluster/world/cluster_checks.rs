@@ -84,8 +84,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// No two members seem to have applied entries in different ways, whenever they were started, fell behind or installed
-    /// a snapshot.
+    /// No two members seem to have applied entries in different ways, whenever they were started, fell behind
+    /// or installed a snapshot.
     fn compare_sums(&self) -> Checked {
         let members = self.world.slots.iter().filter_map(Slot::member);
         let sums: Vec<_> = members.map(|member| (member.id, member.shared().sums.clone())).collect();
@@ -129,9 +129,9 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// True if a member that runs cannot have a quorum without members that were removed and have stopped. That happens
-    /// when one of two members is removed and stops before the other has learned that the removal is committed. In etcd,
-    /// too, only a new cluster of one member helps then.
+    /// True if a member that runs cannot have a quorum without members that were removed and have stopped.
+    /// That happens when one of two members is removed and stops before the other has learned that the
+    /// removal is committed. In etcd, too, only a new cluster of one member helps then.
     pub(super) fn needs_removed_voters(&self) -> bool {
         let conf = self.world.env.checks.conf_at(self.world.env.checks.last());
         let gone = |id: &&raft::NodeId| {
@@ -187,8 +187,8 @@ impl Verifier<'_> {
         self.check_watchers()
     }
 
-    /// Watchers receive all that is left, and then have all events, if their member has applied the whole log. No further
-    /// change is needed for that.
+    /// Watchers receive all that is left, and then have all events, if their member has applied the whole
+    /// log. No further change is needed for that.
     pub(crate) fn check_watchers(&mut self) -> Checked {
         let last = self.world.env.checks.last();
         for number in 0..self.world.watchers.len() {

@@ -183,7 +183,8 @@ impl World {
         }
     }
 
-    /// Members that can reach each other stay connected. One that was removed learns so, even if it has nothing to send.
+    /// Members that can reach each other stay connected. One that was removed learns so, even if it has
+    /// nothing to send.
     fn keep_alive(&mut self) {
         let now = self.env.now();
         let awake: Vec<usize> =

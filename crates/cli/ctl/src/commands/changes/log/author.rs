@@ -1,4 +1,5 @@
-//! `log --author`. The command filters, and not the member, because some authors arrive from replicas after the entries.
+//! `log --author`. The command filters, and not the member, because some authors arrive from replicas after
+//! the entries.
 
 use api::cairnpb::{Author, LogEntry};
 
@@ -36,7 +37,8 @@ impl AuthorFilter {
         *user == self.wanted || *address == self.wanted || is_cut_name
     }
 
-    /// Warns of the entries with an unknown author that were left out since the last call, because they may be the wanted author's.
+    /// Warns of the entries with an unknown author that were left out since the last call, because they may
+    /// be the wanted author's.
     pub(super) fn warn(&mut self) {
         if self.unknown > 0 {
             let changes = human::count(std::mem::take(&mut self.unknown), "change", "changes");

@@ -1,6 +1,10 @@
 //! `log --backup-url`: lists the changes in the backups, without a cluster.
 //!
-//! A *replay* restores a full backup, and applies the increments after it; these files are its *route*. A replay yields the oldest revision first, but the list begins with the newest. So the entries of a replay are kept in an unnamed temporary file, and printed when the replay has finished. Completing an entry needs reads of old values. With a limit, that work is postponed until a compaction or the end of the replay, when newer revisions have displaced most entries.
+//! A *replay* restores a full backup, and applies the increments after it; these files are its *route*. A
+//! replay yields the oldest revision first, but the list begins with the newest. So the entries of a replay
+//! are kept in an unnamed temporary file, and printed when the replay has finished. Completing an entry needs
+//! reads of old values. With a limit, that work is postponed until a compaction or the end of the replay,
+//! when newer revisions have displaced most entries.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -40,7 +44,8 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
         return Err(Failure::args("--author: backups have no addresses of clients; give the name of a user"));
     }
     let named = wanted_cluster(&call)?;
-    // The flags are read before the environment is merged into them, so that printed commands repeat only what was typed.
+    // The flags are read before the environment is merged into them, so that printed commands repeat only
+    // what was typed.
     let connection = shell::connection_flags(&call.flags);
     settings::environment(&mut call.flags, false)?;
     let parse = |flag| {
@@ -91,7 +96,8 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
     Ok(())
 }
 
-/// Refuses a `--since` with a time after the end of the backups. An empty list would mean that nothing has changed since.
+/// Refuses a `--since` with a time after the end of the backups. An empty list would mean that nothing has
+/// changed since.
 fn check_since(history: &History, since: Option<(RevisionFlag<'_>, PointInTime)>) -> Result<(), Failure> {
     let last = history.timeline.last();
     let Some((revision_flag, PointInTime::Time(time))) = since else { return Ok(()) };
@@ -106,7 +112,8 @@ fn check_since(history: &History, since: Option<(RevisionFlag<'_>, PointInTime)>
     Err(revision_flag.unknown(time, &why))
 }
 
-/// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to the next known one.
+/// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to
+/// the next known one.
 async fn revision(
     history: &History,
     (revision_flag, point): (RevisionFlag<'_>, PointInTime),
@@ -137,7 +144,8 @@ struct Listing<'a> {
     history: History,
     /// The selected keys as the command line gives them, before tenants and roots are resolved.
     scope: Scope,
-    /// The request for `scope`, resolved in the newest state. It is `None` until a replay has reached that state.
+    /// The request for `scope`, resolved in the newest state. It is `None` until a replay has reached that
+    /// state.
     request: Option<LogRequest>,
     printer: Printer,
 }
@@ -148,7 +156,8 @@ impl Listing<'_> {
         let has_since = self.call.flags.is_given("since");
         let first = self.history.first();
         let mut left = limit(self.call);
-        // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one replay over all of them is quicker than several.
+        // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one
+        // replay over all of them is quicker than several.
         let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
         let mut missing = self.history.broken.clone();
         missing.iter().for_each(|why| eprintln!("Changes may be missing: {why}."));
@@ -157,7 +166,8 @@ impl Listing<'_> {
             if reached < until {
                 let gap = self.history.gap(reached, until);
                 eprintln!("Not listed: {gap}.");
-                // A gap between old backups is a normal result of retention. It makes the list incomplete only with `--since`, or if damage has caused it.
+                // A gap between old backups is a normal result of retention. It makes the list incomplete
+                // only with `--since`, or if damage has caused it.
                 let is_damage = self.history.damage(reached, until).is_some();
                 missing.extend((has_since || is_damage).then_some(gap));
                 until = reached;
@@ -198,7 +208,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Replays a route, and prints at most `left` entries of these revisions. Returns false if the revisions must be read again.
+    /// Replays a route, and prints at most `left` entries of these revisions. Returns false if the revisions
+    /// must be read again.
     async fn print(
         &mut self,
         route: &backup::Route,
@@ -238,7 +249,8 @@ impl Listing<'_> {
             scope.locate(call, &tenants(&state), &state.store).await?.inspect(|note| eprintln!("{note}"));
             self.printer.assume_roots(&scope, tenants(&state));
             self.request = Some(super::request(call, &scope));
-            // The replay has filtered with another request, because the tenant or the API server is newer than the full backup.
+            // The replay has filtered with another request, because the tenant or the API server is newer
+            // than the full backup.
             if self.request != search.request {
                 return Ok(false);
             }
@@ -272,7 +284,8 @@ fn tenants(state: &Shared) -> Vec<Tenant> {
 struct Search<'a> {
     call: &'a Call,
     scope: &'a Scope,
-    /// The request that selects the entries. If it is not known yet, it is resolved in the state of the full backup.
+    /// The request that selects the entries. If it is not known yet, it is resolved in the state of the full
+    /// backup.
     request: Option<LogRequest>,
     filter: Option<Filter>,
     author: AuthorFilter,

@@ -15,7 +15,8 @@ use crate::reading::roots::{self, Versions};
 use crate::reading::scope::Scope;
 
 pub(super) struct Printer {
-    /// The flags that lead a printed command to the cluster, and to the backups if the entries are from those.
+    /// The flags that lead a printed command to the cluster, and to the backups if the entries are from
+    /// those.
     flags: String,
     is_json: bool,
     with_keys: bool,
@@ -88,10 +89,12 @@ impl Printer {
         output::text(&text)
     }
 
-    /// The command that undoes an entry. If it is printed to a terminal, it lacks `--yes`, and so prompts first.
+    /// The command that undoes an entry. If it is printed to a terminal, it lacks `--yes`, and so prompts
+    /// first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
         let mut command = Command::of_entry(entry, |root| self.roots.iter().any(|known| known == root))?;
-        // In two cases the command never has `--yes`: the plan for a container covers more than this entry shows, and keys that come back without their lease never expire.
+        // In two cases the command never has `--yes`: the plan for a container covers more than this entry
+        // shows, and keys that come back without their lease never expire.
         let needs_decision = matches!(command.keys, Keys::Container(_)) || entry.lease != 0;
         command.is_confirmed = !needs_decision && !tty::stdout().is_terminal();
         Some(command.text(&self.flags))

@@ -1,4 +1,5 @@
-//! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running cluster.
+//! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running
+//! cluster.
 
 use ::backup::{Caveat, Choice, Error, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
@@ -57,7 +58,8 @@ impl<'a> History<'a> {
 }
 
 impl Backup {
-    /// Reads the keys at `--to`, or before the deletion of the selected container. A state that the cluster never had is refused unless `--timeline` is given.
+    /// Reads the keys at `--to`, or before the deletion of the selected container. A state that the cluster
+    /// never had is refused unless `--timeline` is given.
     pub(super) async fn read(
         call: &Call,
         cluster: &Cluster,
@@ -71,7 +73,8 @@ impl Backup {
             Some(revision_flag) => Some((revision_flag, revision_flag.parse(cluster).await?)),
             None => None,
         };
-        // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between these revisions.
+        // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes
+        // between these revisions.
         let container = scope.container().filter(|_| revision_flag.is_none() || !call.flags.is_given("plan"));
         let is_active = match &container {
             Some(container) if revision_flag.is_none() => is_active(cluster, container).await?,
@@ -133,7 +136,8 @@ impl Backup {
             (Some(container), to) => before_deletion(history, &container, to, given_seen).await?,
             (None, to) => to.unwrap_or(past.last),
         };
-        // If the checksum differs from `--plan`, `--seen` is a revision of another history, and the backups' revision of that number is not used.
+        // If the checksum differs from `--plan`, `--seen` is a revision of another history, and the backups'
+        // revision of that number is not used.
         let seen =
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
         let timeline = backups.timeline.id;
@@ -186,7 +190,8 @@ impl Backup {
                     || count != self.past.pairs(self.to).filter(|pair| range.contains(&pair.key)).count())
             }
             Err(error) if error.is(api::Error::FutureRev) => Ok(true),
-            // The wanted revision is compacted, but the current keys that already existed then can still contradict the backups.
+            // The wanted revision is compacted, but the current keys that already existed then can still
+            // contradict the backups.
             Err(error) if error.is(api::Error::Compacted) => {
                 let compare = |live: KeyValue| differs |= self.contradicts(&live);
                 fingerprint::read_keys(&link, self.keys(0), compare).await.map_err(failure)?;
@@ -196,7 +201,8 @@ impl Backup {
         }
     }
 
-    /// Whether `live`, a key's version in the cluster at the wanted revision or later, is impossible if the cluster once had the backups' state.
+    /// Whether `live`, a key's version in the cluster at the wanted revision or later, is impossible if the
+    /// cluster once had the backups' state.
     fn contradicts(&self, live: &KeyValue) -> bool {
         let is_origin = |stored: &KeyValue| {
             let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
@@ -207,7 +213,8 @@ impl Backup {
             && !self.past.at(&live.key, self.to).is_some_and(is_origin)
     }
 
-    /// Returns the differences from the cluster's selected keys at revision `from` to the backups' keys at `to`, in key order. The checksum of the cluster's keys is remembered as a fingerprint.
+    /// Returns the differences from the cluster's selected keys at revision `from` to the backups' keys at
+    /// `to`, in key order. The checksum of the cluster's keys is remembered as a fingerprint.
     pub(super) async fn differences(
         &self,
         cluster: &Cluster,
@@ -250,7 +257,8 @@ fn has_given_sum(call: &Call, past: &PastVersions, seen: i64, to: i64) -> bool {
         || u32::from_str_radix(call.flags.text("plan"), 16).is_ok_and(|given| sum.matches(given))
 }
 
-/// Chooses the backups for the running cluster with the ID `own`, and finds the wanted restore point unless the newest state is wanted. Prints a warning for each choice that the operator may not expect.
+/// Chooses the backups for the running cluster with the ID `own`, and finds the wanted restore point unless
+/// the newest state is wanted. Prints a warning for each choice that the operator may not expect.
 async fn choose(
     location: &Location,
     own: u64,
@@ -258,7 +266,8 @@ async fn choose(
 ) -> Result<(Choice, Option<RestorePoint>), Error> {
     let store = location.open()?;
     let mut id = location.cluster.unwrap_or(own);
-    // The backups of another cluster are used only if `--backup-cluster` names it, or if the running cluster has replaced it.
+    // The backups of another cluster are used only if `--backup-cluster` names it, or if the running cluster
+    // has replaced it.
     if location.cluster.is_none() {
         match store.id_with(own, wanted).await {
             Ok(found) => id = found,
@@ -292,7 +301,8 @@ async fn choose(
                 "The keys are read from timeline {timeline}, an earlier history of this cluster, not from its \
                  current history."
             ),
-            // These warnings do not apply to an undo: its search may begin with another full backup, and all states with the same revision have the same keys.
+            // These warnings do not apply to an undo: its search may begin with another full backup, and all
+            // states with the same revision have the same keys.
             Caveat::Unencrypted(_) | Caveat::Hidden(..) => {}
             caveat => eprintln!("{caveat}"),
         }

@@ -1,4 +1,5 @@
-//! Finds *blockers*: reasons why Kubernetes could not use an object that the plan writes. An undo bypasses the API server and its checks, so a plan with a blocker is written only with `--force`.
+//! Finds *blockers*: reasons why Kubernetes could not use an object that the plan writes. An undo bypasses
+//! the API server and its checks, so a plan with a blocker is written only with `--force`.
 //!
 //! | module | the object |
 //! |---|---|
@@ -49,7 +50,8 @@ impl Blockers {
         self.by_key.get(key).map(|all| Vec::from_iter(all.keys().cloned()).join("; "))
     }
 
-    /// Lists each advice once, below the first object that it applies to. In a long plan, the objects' own lines have scrolled off the screen.
+    /// Lists each advice once, below the first object that it applies to. In a long plan, the objects' own
+    /// lines have scrolled off the screen.
     pub(super) fn summary(&self) -> String {
         let mut by_advice = BTreeMap::new();
         for (key, all) in &self.by_key {
@@ -90,7 +92,8 @@ impl Undo<'_> {
         Ok(found)
     }
 
-    /// Adds the blockers that follow from the cluster's current state. If the plan has any blocker, prints the plan and fails, unless `--force` is given.
+    /// Adds the blockers that follow from the cluster's current state. If the plan has any blocker, prints
+    /// the plan and fails, unless `--force` is given.
     pub(super) async fn check_blockers(&mut self) -> Result<(), Failure> {
         let mut found = std::mem::take(&mut self.blockers);
         let objects = self.objects();
@@ -111,7 +114,9 @@ impl Undo<'_> {
         ))
     }
 
-    /// Whether an object with the revision `existing` can have been written after the revision `wanted` of the restored state. With the backups of another cluster, revisions are not comparable, so this is always assumed.
+    /// Whether an object with the revision `existing` can have been written after the revision `wanted` of
+    /// the restored state. With the backups of another cluster, revisions are not comparable, so this is
+    /// always assumed.
     fn may_be_later(&self, existing: i64, wanted: i64) -> bool {
         existing > wanted || self.call.flags.is_given("backup-cluster")
     }

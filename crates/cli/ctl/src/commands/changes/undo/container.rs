@@ -1,4 +1,5 @@
-//! Finds the revision at which a namespace or a definition was deleted, and explains to the user what to do if that is unclear.
+//! Finds the revision at which a namespace or a definition was deleted, and explains to the user what to do
+//! if that is unclear.
 
 use api::cairnpb::Version;
 use change_log::undo::Extent;
@@ -18,7 +19,8 @@ pub(super) fn title(container: &Container) -> String {
     format!("{noun} {}", human::one_line(&container.name))
 }
 
-/// Returns the revision to restore: `to`, or the revision before the deletion began if the container was being deleted at `to`. Without `to`, the container must be deleted or terminating now.
+/// Returns the revision to restore: `to`, or the revision before the deletion began if the container was
+/// being deleted at `to`. Without `to`, the container must be deleted or terminating now.
 pub(super) async fn before_deletion(
     history: History<'_>,
     container: &Container,
@@ -51,12 +53,14 @@ pub(super) async fn before_deletion(
     Err(Failure::new(ERROR, format!("nothing was done: {why}")))
 }
 
-/// The revision that last deleted a container which is active now. Fails if there is none, or if a later deletion was stopped.
+/// The revision that last deleted a container which is active now. Fails if there is none, or if a later
+/// deletion was stopped.
 pub(super) async fn last_deletion(history: History<'_>, container: &Container) -> Result<i64, Failure> {
     let name = title(container);
     let why = match deletion_start::last_trace(history, container).await? {
         Some(last) if last.deleted => return Ok(last.revision),
-        // Kubernetes may have gone on deleting after an undo made the container active, so that deletion has no known end.
+        // Kubernetes may have gone on deleting after an undo made the container active, so that deletion has
+        // no known end.
         Some(last) => match deletion_start::of_container(history, container, last.revision).await? {
             Deletion::Began(mark) => format!(
                 "{name} is not deleted now, and its last deletion was stopped. To put back the objects that \
@@ -77,7 +81,8 @@ fn not_deleted(name: &str) -> String {
     )
 }
 
-/// Prints the writes that can have begun a deletion, and returns the message that asks the user to choose one.
+/// Prints the writes that can have begun a deletion, and returns the message that asks the user to choose
+/// one.
 fn choice(name: &str, marks: &[Version], seen: Option<i64>) -> String {
     for mark in marks {
         let time = (mark.time > 0).then(|| Time::local(mark.time));

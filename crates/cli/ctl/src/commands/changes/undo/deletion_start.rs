@@ -1,10 +1,13 @@
-//! Finds the revision at which Kubernetes began to delete an object: the write that *marked* it with a `deletionTimestamp`.
+//! Finds the revision at which Kubernetes began to delete an object: the write that *marked* it with a
+//! `deletionTimestamp`.
 //!
-//! Encryption hides the mark. For a container (a Namespace or a CustomResourceDefinition), the history of other keys then rules out the writes that cannot be the mark:
+//! Encryption hides the mark. For a container (a Namespace or a CustomResourceDefinition), the history of
+//! other keys then rules out the writes that cannot be the mark:
 //!
 //! - No object is created in the container after the mark.
 //! - A Namespace's default ServiceAccount is deleted for the last time soon after the mark.
-//! - The container's controller writes its status after the mark, so the last of several writes is not the mark.
+//! - The container's controller writes its status after the mark, so the last of several writes is not the
+//!   mark.
 //!
 //! If several writes remain, the operator chooses.
 
@@ -23,7 +26,8 @@ const PAGE: u32 = 16;
 /// The seconds within which Kubernetes is assumed to act on a mark.
 pub(super) const SOON: i64 = 300;
 
-/// `MARKED` has the resources that are nearly always marked before they are deleted, and `UNMARKED` those that rarely are.
+/// `MARKED` has the resources that are nearly always marked before they are deleted, and `UNMARKED` those
+/// that rarely are.
 const MARKED: [&str; 3] = ["pods", "persistentvolumeclaims", "persistentvolumes"];
 pub(super) const UNMARKED: [&str; 2] = ["secrets", "configmaps"];
 
@@ -79,7 +83,8 @@ pub(super) async fn of_container(
     let mut incarnations = versions.split_inclusive(|version| version.deleted);
     let incarnation = incarnations.rfind(|incarnation| incarnation[0].revision <= at).unwrap_or_default();
     let mut marks = possible_marks(history, container, incarnation, page.compact_revision).await?;
-    // The operator chooses among possible marks by giving the revision just before one, so the container counts as intact at such a revision.
+    // The operator chooses among possible marks by giving the revision just before one, so the container
+    // counts as intact at such a revision.
     let is_chosen = marks.iter().any(|mark| mark.revision == at + 1);
     if is_chosen || marks.first().is_none_or(|first| first.revision > at) {
         return Ok(Deletion::None);
@@ -111,7 +116,8 @@ pub(super) async fn last_trace(
     Ok(versions.into_iter().find(|version| version.deleted || is_terminating(&version.value)))
 }
 
-/// Returns the versions that can be the mark of a container's deletion. `incarnation` has the container's versions from its creation to its deletion or the present.
+/// Returns the versions that can be the mark of a container's deletion. `incarnation` has the container's
+/// versions from its creation to its deletion or the present.
 async fn possible_marks(
     history: History<'_>,
     container: &Container,
@@ -126,7 +132,8 @@ async fn possible_marks(
         None => None,
     };
     let has_account = account.as_ref().is_some_and(|account| !account.deleted);
-    // The revision at which Kubernetes deleted the default ServiceAccount of this incarnation of the container.
+    // The revision at which Kubernetes deleted the default ServiceAccount of this incarnation of the
+    // container.
     let swept = account.filter(|one| one.deleted && one.revision > created).map(|one| one.revision);
     let is_by_kubernetes = match end {
         Some(end) => !has_account && !history.is_bulk(end.revision).await?,
@@ -135,7 +142,8 @@ async fn possible_marks(
     let is_update = |one: &&Version| one.version > 1 && one.revision < swept.unwrap_or(until);
     let updates =
         if is_by_kubernetes { Vec::from_iter(incarnation.iter().filter(is_update)) } else { Vec::new() };
-    // The updates are checked from the newest to the oldest, until one of the rules in the module's header excludes the rest.
+    // The updates are checked from the newest to the oldest, until one of the rules in the module's header
+    // excludes the rest.
     let mut marks: Vec<Version> = Vec::new();
     let mut last_creation = 0;
     for update in updates.into_iter().rev() {
@@ -157,7 +165,9 @@ async fn possible_marks(
     Ok(if marks.is_empty() { Vec::from_iter(end.cloned()) } else { marks })
 }
 
-/// If `pair`, a version of an encrypted object, is likely to be marked, returns the revision that deleted the object. A mark is likely if this is the last version, and either the deletion followed soon or the resource is in [`MARKED`].
+/// If `pair`, a version of an encrypted object, is likely to be marked, returns the revision that deleted the
+/// object. A mark is likely if this is the last version, and either the deletion followed soon or the
+/// resource is in [`MARKED`].
 pub(super) async fn likely_end(
     history: History<'_>,
     path: &Path<'_>,

@@ -1,8 +1,13 @@
-//! Writes the steps of an undo without reviving keys that were absent at revision `seen`, and that other clients have created and deleted again since.
+//! Writes the steps of an undo without reviving keys that were absent at revision `seen`, and that other
+//! clients have created and deleted again since.
 //!
-//! Such a later deletion must stay in effect. But neither a diff nor a transaction's comparison distinguishes a key that stayed absent from one that is absent again, so only the key's history shows it.
+//! Such a later deletion must stay in effect. But neither a diff nor a transaction's comparison distinguishes
+//! a key that stayed absent from one that is absent again, so only the key's history shows it.
 //!
-//! Whenever other clients write, the histories of a request's keys are read before the request is sent. If another write came between that read and the request, the histories are read again, and a key that was put back over a deletion is deleted again. No history is read as long as the Log RPC shows no deletion between the first and the last key.
+//! Whenever other clients write, the histories of a request's keys are read before the request is sent. If
+//! another write came between that read and the request, the histories are read again, and a key that was put
+//! back over a deletion is deleted again. No history is read as long as the Log RPC shows no deletion between
+//! the first and the last key.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +42,8 @@ pub(super) struct Deletions<'a> {
 }
 
 impl Deletions<'_> {
-    /// Writes the steps, at most `batch` in the first request. The revisions that it creates are added to `written`.
+    /// Writes the steps, at most `batch` in the first request. The revisions that it creates are added to
+    /// `written`.
     pub(super) async fn write(
         &self,
         steps: &mut [Step],
@@ -56,7 +62,8 @@ impl Deletions<'_> {
         Ok(batches.progress)
     }
 
-    /// Cancels the steps that would put back a key that was deleted after revision `seen`, and was still absent at revision `at`. Returns their keys.
+    /// Cancels the steps that would put back a key that was deleted after revision `seen`, and was still
+    /// absent at revision `at`. Returns their keys.
     pub(super) async fn mark(&self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
         let is_absent = |step: &&mut Step| step.action == Action::PutBack && !self.named.contains(&step.key);
         let checks = steps.iter_mut().filter(is_absent).map(|step| async move {
@@ -81,7 +88,8 @@ struct Writer<'a> {
     checked: i64,
     /// The range of the keys to put back. It becomes `None` once another client may have deleted a key in it.
     untouched: Option<(Bytes, Bytes)>,
-    /// The revision of this writer's last write, if no request has followed it. It saves a read of the current revision, which would be no more recent by the time it arrives.
+    /// The revision of this writer's last write, if no request has followed it. It saves a read of the
+    /// current revision, which would be no more recent by the time it arrives.
     latest: Option<i64>,
     written: &'a mut Revisions,
 }

@@ -1,4 +1,5 @@
-//! The queries that `undo` makes about past versions of keys. Their source is either the cluster, or the versions that were collected from its backups.
+//! The queries that `undo` makes about past versions of keys. Their source is either the cluster, or the
+//! versions that were collected from its backups.
 
 use api::cairnpb::{DiffRequest, HistoryRequest, HistoryResponse, LogRequest, Version};
 use api::mvccpb::KeyValue;
@@ -35,7 +36,8 @@ impl History<'_> {
         }
     }
 
-    /// The objects of a container that exist at one revision and not at a later one. Their values may be missing.
+    /// The objects of a container that exist at one revision and not at a later one. Their values may be
+    /// missing.
     pub(super) async fn lost(
         self,
         container: &Container,
@@ -64,7 +66,8 @@ impl History<'_> {
         Ok(objects)
     }
 
-    /// Whether a revision deleted several keys, as `etcdctl del --prefix` does. An API server deletes one at a time.
+    /// Whether a revision deleted several keys, as `etcdctl del --prefix` does. An API server deletes one at
+    /// a time.
     pub(super) async fn is_bulk(self, revision: i64) -> Result<bool, Failure> {
         match self {
             History::Cluster(cluster) => {

@@ -1,6 +1,8 @@
 //! Decides which version of a Kubernetes object `undo` writes, and in which order.
 //!
-//! A deletion spans several revisions. The first one sets `deletionTimestamp`, and Kubernetes deletes a version with that mark again as soon as it is restored. Kubernetes' controllers also act on each key at once, so the order of the writes matters.
+//! A deletion spans several revisions. The first one sets `deletionTimestamp`, and Kubernetes deletes a
+//! version with that mark again as soon as it is restored. Kubernetes' controllers also act on each key at
+//! once, so the order of the writes matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +24,8 @@ const CONCURRENT: usize = 16;
 /// The longest chain of owners that is followed. The limit is needed because owners can form a cycle.
 const MAX_DEPTH: usize = 16;
 
-/// Whether a wanted key was deleted, even if it exists again, or may be marked for deletion. `before` is its later version.
+/// Whether a wanted key was deleted, even if it exists again, or may be marked for deletion. `before` is its
+/// later version.
 pub(super) fn may_be_deleted(Difference { before, after }: &Difference) -> bool {
     let Some(wanted) = after else { return false };
     let Some(later) = before.as_ref().filter(|later| later.create_revision == wanted.create_revision) else {
@@ -31,17 +34,20 @@ pub(super) fn may_be_deleted(Difference { before, after }: &Difference) -> bool 
     is_terminating(&later.value) || is_encrypted(&later.value)
 }
 
-/// Cancels the steps for encrypted objects that have changed outside of a terminating container. Encryption makes a mark look like any other update, so only the deletion of its container is a reason to assume that an object is marked.
+/// Cancels the steps for encrypted objects that have changed outside of a terminating container. Encryption
+/// makes a mark look like any other update, so only the deletion of its container is a reason to assume that
+/// an object is marked.
 ///
-/// `marked` has the containers with a readable mark, and `suspected` the encrypted ones that may have one. `unreadable` has the
-/// keys whose later version is encrypted.
+/// `marked` has the containers with a readable mark, and `suspected` the encrypted ones that may have one.
+/// `unreadable` has the keys whose later version is encrypted.
 pub(super) fn keep_encrypted_updates(
     steps: &mut [Step],
     unreadable: &BTreeSet<Bytes>,
     marked: &BTreeSet<Container>,
     suspected: &[Container],
 ) {
-    // A suspected Namespace counts as terminating only if its default ServiceAccount is gone, because a deletion removes that.
+    // A suspected Namespace counts as terminating only if its default ServiceAccount is gone, because a
+    // deletion removes that.
     let is_lost = |key: Vec<u8>| steps.iter().any(|step| step.action == Action::PutBack && step.key == key);
     let swept = suspected.iter().filter(|one| one.default_account().is_none_or(is_lost));
     let terminating = Vec::from_iter(marked.iter().chain(swept));
@@ -54,7 +60,8 @@ pub(super) fn keep_encrypted_updates(
     }
 }
 
-/// Changes each step that would restore a terminating object, so that it writes the version from before the deletion began. If that version is compacted, the step writes nothing, unless `--overwrite` names the key.
+/// Changes each step that would restore a terminating object, so that it writes the version from before the
+/// deletion began. If that version is compacted, the step writes nothing, unless `--overwrite` names the key.
 pub(super) async fn skip_terminating_versions(
     history: History<'_>,
     steps: &mut [Step],
@@ -85,12 +92,15 @@ pub(super) async fn skip_terminating_versions(
     stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
 }
 
-/// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one stage.
+/// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one
+/// stage.
 ///
-/// 1. A Namespace or definition that still exists, because its controller deletes the contents as long as it is terminating.
+/// 1. A Namespace or definition that still exists, because its controller deletes the contents as long as it
+///    is terminating.
 /// 2. Owners before their dependents, which the garbage collector would delete.
 /// 3. Encrypted objects, in the order of their creation. Their owners are unknown, but usually older.
-/// 4. A Namespace or definition that is put back. Until then, controllers cannot create replacements for what is still missing in it.
+/// 4. A Namespace or definition that is put back. Until then, controllers cannot create replacements for what
+///    is still missing in it.
 pub(super) fn order(steps: &mut [Step], scope: &Scope) {
     let metadata = |step: &Step| {
         let wanted = step.wanted.as_ref().filter(|_| step.action.writes());

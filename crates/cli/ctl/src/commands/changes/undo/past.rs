@@ -1,6 +1,11 @@
-//! The versions of the selected keys, collected while the backups are replayed. Compactions in the backups do not remove any of them.
+//! The versions of the selected keys, collected while the backups are replayed. Compactions in the backups do
+//! not remove any of them.
 //!
-//! A day of backups has far more versions than an undo needs. An undo compares the states of a few revisions, called *anchors* in this file: `--to`, `--seen`, and the revision before each write to the selected container, since one of those writes begins its deletion. So a version is dropped once it is replaced, unless it was current at an anchor. Deletions are kept, and so is the fact that an update followed an anchor. Only a few keys, called *whole*, keep all their versions.
+//! A day of backups has far more versions than an undo needs. An undo compares the states of a few revisions,
+//! called *anchors* in this file: `--to`, `--seen`, and the revision before each write to the selected
+//! container, since one of those writes begins its deletion. So a version is dropped once it is replaced,
+//! unless it was current at an anchor. Deletions are kept, and so is the fact that an update followed an
+//! anchor. Only a few keys, called *whole*, keep all their versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +56,10 @@ impl CollectedKeys {
         self.range.contains(key) && self.scope.contains(key)
     }
 
-    /// Whether the versions of a key are collected. With `--namespace` or `--crd`, that includes all objects of the container, which show when its deletion began, and all Namespaces, which show whether the cluster had this history. Otherwise it includes the objects of each container whose own key is selected, because the container must not come back without them.
+    /// Whether the versions of a key are collected. With `--namespace` or `--crd`, that includes all objects
+    /// of the container, which show when its deletion began, and all Namespaces, which show whether the
+    /// cluster had this history. Otherwise it includes the objects of each container whose own key is
+    /// selected, because the container must not come back without them.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         let Some(container) = &self.container else {
             let is_in_selected = |path| Container::around(&path).iter().any(|one| self.selects(&one.key()));
@@ -153,7 +161,8 @@ impl PastVersions {
         }
     }
 
-    /// The version of a key at a revision. The revision must be an anchor or the last revision, unless the key is whole.
+    /// The version of a key at a revision. The revision must be an anchor or the last revision, unless the
+    /// key is whole.
     pub(super) fn at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         visible(self.keys.get(key)?, revision)
     }
@@ -191,7 +200,9 @@ impl PastVersions {
         self.keys.get(key).into_iter().flatten().any(|one| (1..=time).contains(&one.time))
     }
 
-    /// Builds the response that a member would return if it had compacted its history at the full backup. If values are requested for a key that is not whole, the response has only one version, as if the earlier ones were compacted.
+    /// Builds the response that a member would return if it had compacted its history at the full backup. If
+    /// values are requested for a key that is not whole, the response has only one version, as if the earlier
+    /// ones were compacted.
     pub(super) fn versions(
         &self,
         HistoryRequest { key, with_values, before, .. }: &HistoryRequest,
@@ -222,7 +233,8 @@ fn visible(versions: &[Stored], revision: i64) -> Option<&KeyValue> {
     (!newest.is_deletion()).then_some(&newest.pair)
 }
 
-/// As [`visible`], for a revision that need not be an anchor. If the version at that revision was dropped, returns a later one.
+/// As [`visible`], for a revision that need not be an anchor. If the version at that revision was dropped,
+/// returns a later one.
 fn alive(versions: &[Stored], revision: i64) -> Option<&KeyValue> {
     let next =
         versions.iter().find(|one| one.pair.mod_revision > revision).filter(|next| !next.is_deletion());

@@ -103,7 +103,8 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
     text
 }
 
-/// Describes the selected keys that are not undone, and what to do about them. Returns `None` if there are none.
+/// Describes the selected keys that are not undone, and what to do about them. Returns `None` if there are
+/// none.
 pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
     let later =
         format!("written after revision {seen} and left as is (to undo such a key too, add --overwrite KEY)");

@@ -1,4 +1,5 @@
-//! The command that undoes an undo. It changes only the keys that the undo wrote, whatever other clients wrote before or meanwhile.
+//! The command that undoes an undo. It changes only the keys that the undo wrote, whatever other clients
+//! wrote before or meanwhile.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -27,7 +28,9 @@ impl Undo<'_> {
         Ok(keys)
     }
 
-    /// Returns the text with the command that undoes the revisions in `written`, or an empty text if there are none. Revisions in between that changed nothing under the prefix are added to `written`, which keeps the command short.
+    /// Returns the text with the command that undoes the revisions in `written`, or an empty text if there
+    /// are none. Revisions in between that changed nothing under the prefix are added to `written`, which
+    /// keeps the command short.
     pub(super) async fn reverse(&mut self) -> Result<String, Failure> {
         let Some(span) = self.written.span() else { return Ok(String::new()) };
         let to = span.start() - 1;
@@ -58,7 +61,8 @@ impl Undo<'_> {
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
         let line = self.line(to, seen, sum, flags, !tty::stdout().is_terminal());
-        // A command for all changes since `seen` is offered only if some keys were already undone, and `seen` is not compacted.
+        // A command for all changes since `seen` is offered only if some keys were already undone, and `seen`
+        // is not compacted.
         let wider = if left.is_empty() || self.compacted().is_some() {
             String::new()
         } else {
@@ -67,7 +71,8 @@ impl Undo<'_> {
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }
 
-    /// Returns the text with a wider command, which also covers the `keys` that were already undone. A killed run or another client may have written them, so the operator must decide.
+    /// Returns the text with a wider command, which also covers the `keys` that were already undone. A killed
+    /// run or another client may have written them, so the operator must decide.
     async fn reverse_all(&self, keys: usize, seen: i64) -> Result<String, Failure> {
         let mut sum = PlanSum::default();
         self.visit(self.request(seen, self.seen), |part| {

@@ -1,4 +1,6 @@
-//! Decides which part of the backups `undo` replays. The search begins with the last full backup before the wanted state, or with the newest one. It goes further back until it has the start of each deletion that the undo reverses. A *route* is a full backup with the increments that are replayed on top of it.
+//! Decides which part of the backups `undo` replays. The search begins with the last full backup before the
+//! wanted state, or with the newest one. It goes further back until it has the start of each deletion that
+//! the undo reverses. A *route* is a full backup with the increments that are replayed on top of it.
 
 use backup::{Error, Route};
 use kubernetes::{Container, is_encrypted};
@@ -12,7 +14,8 @@ use crate::base::human;
 use crate::base::progress::Line;
 use crate::reading::backups::check_encrypted;
 
-/// The advice if the last deletion is not found. A search stops at a gap in the backups, because the gap may hide a later deletion than those before it.
+/// The advice if the last deletion is not found. A search stops at a gap in the backups, because the gap may
+/// hide a later deletion than those before it.
 const OTHERS: &str = "`cairn log` lists the deletions that the backups have, also in earlier timelines";
 
 /// What an undo looks for.
@@ -36,7 +39,8 @@ pub(super) async fn search(
     // The replay must include the revision `passed`, and ends after the revision `until`.
     let (mut passed, mut until) = match goal {
         Goal::State { to, to_the_end: true } => (to, end),
-        // The replay continues for `SOON` after `to`, because what Kubernetes did next shows whether it was deleting an object.
+        // The replay continues for `SOON` after `to`, because what Kubernetes did next shows whether it was
+        // deleting an object.
         Goal::State { to, .. } => {
             let time = backups.listed().filter(|state| state.revision >= to).map(|state| state.time).min();
             let later = backups.listed().filter(|state| time.is_some_and(|time| state.time > time + SOON));
@@ -44,7 +48,8 @@ pub(super) async fn search(
         }
         Goal::Deletion | Goal::EarlierDeletion => (end, end),
     };
-    // `earlier` is the number of additional, older full backups to span. When a replay is repeated from an earlier full backup, `extended` has the first and last revision of the previous attempt.
+    // `earlier` is the number of additional, older full backups to span. When a replay is repeated from an
+    // earlier full backup, `extended` has the first and last revision of the previous attempt.
     let mut earlier = 0;
     let mut extended = None;
     let mut is_blocked = false;
@@ -53,7 +58,8 @@ pub(super) async fn search(
         if let Some((first, last)) = extended
             && !route.as_ref().is_ok_and(|route| route.end().revision >= last)
         {
-            // The longer route ends too early, because a damaged file lies between the two full backups. The search returns to the previous route.
+            // The longer route ends too early, because a damaged file lies between the two full backups. The
+            // search returns to the previous route.
             (passed, earlier, extended, is_blocked) = (first, 0, None, true);
             continue;
         }
@@ -96,7 +102,8 @@ pub(super) async fn search(
             }
             _ => None,
         };
-        // An object that was being deleted at `to` is restored as it was before its mark. That needs all its versions, so the replay is repeated if a key is added to `whole`.
+        // An object that was being deleted at `to` is restored as it was before its mark. That needs all its
+        // versions, so the replay is repeated if a key is added to `whole`.
         let known = collected.whole.len();
         for pair in to.into_iter().flat_map(|to| past.pairs(to)) {
             if past.is_deleted_after(&pair.key, pair.mod_revision)
@@ -131,8 +138,8 @@ async fn replay(
     Ok(past)
 }
 
-/// Whether the version of an encrypted container in the full backup can be the one that began its deletion: it was written again
-/// soon, or it is a Namespace that had lost its default ServiceAccount.
+/// Whether the version of an encrypted container in the full backup can be the one that began its deletion:
+/// it was written again soon, or it is a Namespace that had lost its default ServiceAccount.
 fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
     let key = container.key();
     let first = past.first;

@@ -1,6 +1,9 @@
 //! Handles the undo of a namespace or a definition whose deletion is still under way.
 //!
-//! Kubernetes' namespace controller reads the Namespace once, and then deletes its objects kind after kind; this is called a *sweep* here. Making the Namespace active prevents the next sweep, but does not stop the current one, and nothing in the store shows when it ends. So the undo waits until no more objects disappear, and then puts those back too.
+//! Kubernetes' namespace controller reads the Namespace once, and then deletes its objects kind after kind;
+//! this is called a *sweep* here. Making the Namespace active prevents the next sweep, but does not stop the
+//! current one, and nothing in the store shows when it ends. So the undo waits until no more objects
+//! disappear, and then puts those back too.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -23,11 +26,13 @@ use crate::reading::scope::Scope;
 use crate::writing::consent::Plan as _;
 use crate::writing::plan::{Action, Step};
 
-/// A sweep counts as finished when no object has disappeared for this long. A sweep passes the kinds without objects within a few seconds.
+/// A sweep counts as finished when no object has disappeared for this long. A sweep passes the kinds without
+/// objects within a few seconds.
 const QUIET: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(2);
 
-/// The most rounds of waiting and writing. The controller can update the Namespace just before a round writes it, which then needs another round.
+/// The most rounds of waiting and writing. The controller can update the Namespace just before a round writes
+/// it, which then needs another round.
 const ROUNDS: usize = 5;
 
 /// If the step from `before` to `after` makes a terminating container active again, returns that container.
@@ -45,8 +50,8 @@ pub(super) fn possibly_stopped(scope: &Scope, steps: &[Step]) -> Vec<Container> 
     encrypted.filter_map(|pair| scope.container_at(pair)).filter(has_lost).collect()
 }
 
-/// Whether a wanted object in one of these containers is missing, terminating or replaced. The container always counts, because
-/// the end of a sweep removes its finalizer.
+/// Whether a wanted object in one of these containers is missing, terminating or replaced. The container
+/// always counts, because the end of a sweep removes its finalizer.
 fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Difference) -> bool {
     let Some(wanted) = after else { return false };
     if Container::at(&wanted.key).is_some_and(|one| containers.contains(&one)) {
@@ -56,7 +61,8 @@ fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Diff
     let Some(path) = holder.and_then(|one| Path::parse(&one.root, &wanted.key)) else { return false };
     let Some(now) = before else { return true };
     if is_encrypted(&now.value) {
-        // Encryption makes a mark look like any other update, so an object counts as lost if it was created anew, or if its kind can be marked.
+        // Encryption makes a mark look like any other update, so an object counts as lost if it was created
+        // anew, or if its kind can be marked.
         return now.version == 1 || !path.is_one_of(&deletion_start::UNMARKED);
     }
     let both = kubernetes::metadata(&now.value).zip(kubernetes::metadata(&wanted.value));
@@ -64,12 +70,15 @@ fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Diff
 }
 
 impl Undo<'_> {
-    /// Removes from `stopped` the containers whose deletion has ended since revision `seen`: they are active again, or were created again. No sweep threatens them, so any difference in them was written later, and must stay.
+    /// Removes from `stopped` the containers whose deletion has ended since revision `seen`: they are active
+    /// again, or were created again. No sweep threatens them, so any difference in them was written later,
+    /// and must stay.
     pub(super) async fn forget_finished_sweeps(&mut self) -> Result<(), Failure> {
         for container in self.stopped.clone() {
             let key = Bytes::from(container.key());
             let is_over = match self.steps.iter().find(|step| step.key == key).map(|step| step.action) {
-                // An interrupted run has made the container active. If keys are left to write, this run resumes that run, and the sweep may still be going on.
+                // An interrupted run has made the container active. If keys are left to write, this run
+                // resumes that run, and the sweep may still be going on.
                 Some(Action::AlreadyDone) => !self.has_writes(),
                 Some(Action::WrittenLater) => {
                     let last = match self.cluster.newest(&key, 0).await? {
@@ -90,7 +99,8 @@ impl Undo<'_> {
         Ok(())
     }
 
-    /// Waits for the sweeps to finish, and puts back what Kubernetes has deleted since the plan was made. The new steps replace the earlier steps for the same keys.
+    /// Waits for the sweeps to finish, and puts back what Kubernetes has deleted since the plan was made. The
+    /// new steps replace the earlier steps for the same keys.
     pub(super) async fn wait_for_sweeps(&mut self) -> Result<(), Failure> {
         if self.stopped.is_empty() {
             return Ok(());
@@ -122,7 +132,8 @@ impl Undo<'_> {
                 planned = self.plan_when_quiet(&containers) => planned?,
                 () = signals.recv() => return Err(Failure::new(INTERRUPTED, "interrupted")),
             }
-            // An object that the plan has reported as left alone is written only if it has been deleted since.
+            // An object that the plan has reported as left alone is written only if it has been deleted
+            // since.
             let left = done.iter().filter(|step| step.action == Action::MaybeMarked);
             let left: BTreeSet<Bytes> = left.map(|step| step.key.clone()).collect();
             self.steps.retain(|step| step.action != Action::Change || !left.contains(&step.key));
@@ -141,7 +152,8 @@ impl Undo<'_> {
         Err(Failure::new(ERROR, "Kubernetes is still deleting objects"))
     }
 
-    /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET`]. The number of objects is finite, so the wait ends.
+    /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET`]. The number
+    /// of objects is finite, so the wait ends.
     async fn plan_when_quiet(&mut self, containers: &BTreeSet<Container>) -> Result<(), Failure> {
         let mut lost = BTreeSet::new();
         let mut last_loss = Instant::now();

@@ -1,4 +1,5 @@
-//! Finds the revision that an undo goes back to. Without `--to`, `--namespace` and `--crd` find it in the history of their container.
+//! Finds the revision that an undo goes back to. Without `--to`, `--namespace` and `--crd` find it in the
+//! history of their container.
 
 use kubernetes::Container;
 
@@ -25,7 +26,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Finds the target in the cluster's history, or in the backups at `location`. `seen` is the revision of `--seen`.
+    /// Finds the target in the cluster's history, or in the backups at `location`. `seen` is the revision of
+    /// `--seen`.
     pub(super) async fn find(
         call: &Call,
         cluster: &Cluster,
@@ -34,10 +36,12 @@ impl Target {
         mut seen: Option<i64>,
     ) -> Result<Target, Failure> {
         let mut to = call.flags.text("to").to_owned();
-        // The loop repeats only if the container was created again. That sets `to`, so the second round is the last.
+        // The loop repeats only if the container was created again. That sets `to`, so the second round is
+        // the last.
         loop {
             let revision_flag = Some(RevisionFlag { flag: "to", text: &to }).filter(|_| !to.is_empty());
-            // If the cluster's history has the deletion, the backups are not used, because they may not have such a recent deletion yet.
+            // If the cluster's history has the deletion, the backups are not used, because they may not have
+            // such a recent deletion yet.
             if let Some((container, place)) = scope.container().zip(location.as_ref())
                 && !place.is_chosen()
                 && is_recent(cluster, &container, revision_flag).await
@@ -89,7 +93,8 @@ async fn in_history(
         Some(revision_flag) => Some(revision_flag.revision(cluster).await?),
         None => None,
     };
-    // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between these revisions.
+    // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between
+    // these revisions.
     let is_fixed = to.is_some_and(|to| call.flags.is_given("plan") || to > cluster.revision);
     let Some(container) = scope.container().filter(|_| !is_fixed) else {
         return Ok(Found::State(to.unwrap_or(cluster.revision), None));

@@ -30,7 +30,8 @@ const PAGE: i64 = 500;
 /// The number of leases that are requested concurrently.
 const CONCURRENT: usize = 16;
 
-/// The encoded keys, in an unnamed temporary file. They arrive in key order but are saved in revision order, and may not fit into memory.
+/// The encoded keys, in an unnamed temporary file. They arrive in key order but are saved in revision order,
+/// and may not fit into memory.
 struct Spool {
     file: File,
     length: u64,
@@ -93,7 +94,8 @@ fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Reads the keys with a prefix, at the revision at which the command began, into a temporary file beside `path`.
+/// Reads the keys with a prefix, at the revision at which the command began, into a temporary file beside
+/// `path`.
 async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, Failure> {
     let range_end = prefix_end(prefix);
     let revision = cluster.revision;
@@ -122,7 +124,8 @@ async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, F
     }
 }
 
-/// Reads these leases, in the order in which the snapshot stores them. A lease that has expired meanwhile gets a TTL of one second, so that its keys expire too.
+/// Reads these leases, in the order in which the snapshot stores them. A lease that has expired meanwhile
+/// gets a TTL of one second, so that its keys expire too.
 async fn leases(cluster: &Cluster, ids: BTreeSet<u64>) -> Result<Vec<Lease>, Failure> {
     let lookups = ids.into_iter().map(u64::cast_signed).map(|id| async move {
         let found = cluster.send(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(failure)?;
@@ -157,7 +160,8 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
     }
     writer.bucket(b"members")?;
     writer.bucket(b"members_removed")?;
-    // The exported revision is stored as the compacted revision. A restored member starts at that revision, even if its last key is older.
+    // The exported revision is stored as the compacted revision. A restored member starts at that revision,
+    // even if its last key is older.
     for mark in ["finishedCompactRev", "scheduledCompactRev"] {
         writer.put(b"meta", mark.as_bytes(), &row_key(revision, 0))?;
     }

@@ -1,15 +1,21 @@
-//! Plans the writes of `tenant set`, as a pure function of the cluster's state. The command grants only the access that its flags request. A *move* is a change of the tenant's prefix.
+//! Plans the writes of `tenant set`, as a pure function of the cluster's state. The command grants only the
+//! access that its flags request. A *move* is a change of the tenant's prefix.
 //!
-//! The writes are separate requests, and the command can be interrupted after each. Their order makes that harmless:
+//! The writes are separate requests, and the command can be interrupted after each. Their order makes that
+//! harmless:
 //!
 //! 1. A previous user loses the role, before the role gains anything.
-//! 2. The role changes. It keeps its former prefix until it has the new one, so the kind of that permission is never forgotten.
+//! 2. The role changes. It keeps its former prefix until it has the new one, so the kind of that permission
+//!    is never forgotten.
 //! 3. The prefix and the user are saved. Until then, a repeated command sees what the first one saw.
 //! 4. The user gains the role, which has lost all that it is to lose.
 //!
-//! Between steps 2 and 3, the role has a prefix that the tenant lacks, which looks like a permission that the operator has granted. So a move first stores that prefix in a [record](move_record). Any later command then moves the role to the prefix that it saves.
+//! Between steps 2 and 3, the role has a prefix that the tenant lacks, which looks like a permission that the
+//! operator has granted. So a move first stores that prefix in a [record](move_record). Any later command
+//! then moves the role to the prefix that it saves.
 //!
-//! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs is changed.
+//! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs
+//! is changed.
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +35,8 @@ pub(super) fn role(tenant: &str) -> String {
     format!("tenant-{tenant}")
 }
 
-/// The name of the role that records an unfinished move of a tenant. This role has the permissions that moves were about to grant, and is granted to no user.
+/// The name of the role that records an unfinished move of a tenant. This role has the permissions that moves
+/// were about to grant, and is granted to no user.
 pub(super) fn move_record(tenant: &str) -> String {
     format!("moving-tenant-{tenant}")
 }
@@ -47,7 +54,8 @@ pub(super) struct Change {
 pub(super) struct Access {
     /// The permissions of the tenant's role; `None` if the role does not exist.
     pub(super) role: Option<Vec<Permission>>,
-    /// The users that have the role. Only the new user and the users that the change [replaces](Change::replaces) need to be listed.
+    /// The users that have the role. Only the new user and the users that the change
+    /// [replaces](Change::replaces) need to be listed.
     pub(super) holders: Vec<String>,
     pub(super) has_user: bool,
     /// The permissions in the [record](move_record) of a move; none if there is no record.
@@ -77,7 +85,8 @@ impl Change {
         if let Some(prefix) = &request.prefix
             && user.is_some_and(|user| !user.is_empty())
             && before.as_ref().is_none_or(|before| before.user.is_empty() || before.prefix != *prefix)
-            // A prefix such as `/cp1` is written like an `--etcd-prefix`, to which kube-apiserver also adds a slash.
+            // A prefix such as `/cp1` is written like an `--etcd-prefix`, to which kube-apiserver also adds a
+            // slash.
             && prefix.starts_with(b"/")
             && prefix.last().is_some_and(u8::is_ascii_alphanumeric)
         {
@@ -95,7 +104,8 @@ impl Change {
         self.request.user.is_some()
     }
 
-    /// The tenant before the change, if it had a user. Otherwise the role is not in use, and can only be a leftover, such as from a removed tenant.
+    /// The tenant before the change, if it had a user. Otherwise the role is not in use, and can only be a
+    /// leftover, such as from a removed tenant.
     fn in_use(&self) -> Option<&Tenant> {
         self.before.as_ref().filter(|before| !before.user.is_empty())
     }
@@ -126,7 +136,8 @@ impl Change {
         Ok(steps)
     }
 
-    /// The part of the request that the cluster refuses unless all members support it. This part changes no access, so it is saved first, and a refusal leaves the role untouched.
+    /// The part of the request that the cluster refuses unless all members support it. This part changes no
+    /// access, so it is saved first, and a refusal leaves the role untouched.
     fn support_probe(&self) -> Option<ChangeTenantRequest> {
         let without_user = ChangeTenantRequest { user: None, ..self.request.clone() };
         match self.before {
@@ -139,7 +150,8 @@ impl Change {
         }
     }
 
-    /// The steps that set up a role that has none of the tenant's keys, or that move a role to a new prefix. Any other role stays as it is.
+    /// The steps that set up a role that has none of the tenant's keys, or that move a role to a new prefix.
+    /// Any other role stays as it is.
     fn permissions(&self, access: &Access) -> Result<Vec<Step>, String> {
         let found = access.role.as_deref().unwrap_or_default();
         let recorded = access.record.as_deref().unwrap_or_default();
@@ -169,7 +181,8 @@ impl Change {
         let kind = former.and_then(|former| on_prefix(&found, former)).or(recorded_kind);
         let kind = kind.or(is_new.then_some(Type::Readwrite));
         if self.sets_user() && kind.is_none() && !found.iter().any(is_inside) {
-            // This move would leave the role empty, and a repetition of the command would then set it up with `readwrite`. So it is refused.
+            // This move would leave the role empty, and a repetition of the command would then set it up with
+            // `readwrite`. So it is refused.
             let role = role(name);
             let prefix = shell::word(prefix);
             return Err(format!(
@@ -183,7 +196,8 @@ impl Change {
         let elsewhere = found.iter().filter(|one| clears && !is_inside(one) && !is_former(one));
         let mut steps = Vec::from_iter(elsewhere.cloned().map(Step::Revoke));
         let present = on_prefix(&found, prefix);
-        // The compaction counter is granted before the prefix, because a role with the prefix counts as set up, and a repeated command would skip it.
+        // The compaction counter is granted before the prefix, because a role with the prefix counts as set
+        // up, and a repeated command would skip it.
         if is_new && counters.is_empty() && present.or(kind) == Some(Type::Readwrite) {
             steps.push(Step::Grant(permission(Type::Readwrite, counter, Bytes::new())));
         }
@@ -195,7 +209,8 @@ impl Change {
             steps.push(Step::Record(wanted));
         }
         steps.extend(wanted.filter(|_| present.is_none()).map(Step::Grant));
-        // The former prefix is revoked last, so that running clients keep access to the keys that are in both prefixes.
+        // The former prefix is revoked last, so that running clients keep access to the keys that are in both
+        // prefixes.
         steps.extend(found.iter().filter(|one| is_former(one)).cloned().map(Step::Revoke));
         Ok(steps)
     }

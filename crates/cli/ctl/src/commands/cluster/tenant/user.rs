@@ -84,7 +84,8 @@ pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Res
         Step::DeleteRecord => cluster.send(AuthRoleDeleteRequest { role: record }).await.map(|_| None),
     };
     match written {
-        // Revoking what is already revoked counts as a success, because a request may be sent twice, and a role may list a range twice.
+        // Revoking what is already revoked counts as a success, because a request may be sent twice, and a
+        // role may list a range twice.
         Err(error) if error.is(api::Error::RoleNotGranted) || error.is(api::Error::PermissionNotGranted) => {
             Ok(None)
         }

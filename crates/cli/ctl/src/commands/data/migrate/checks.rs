@@ -1,4 +1,5 @@
-//! The checks of `migrate cluster`: whether a cluster can be moved from etcd to Cairn, or back. Each check prints a line.
+//! The checks of `migrate cluster`: whether a cluster can be moved from etcd to Cairn, or back. Each check
+//! prints a line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +48,8 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
-    // The check `members` reports members that do not respond. Such a member may exist only in a wrong member list, so in that case the lists are compared.
+    // The check `members` reports members that do not respond. Such a member may exist only in a wrong member
+    // list, so in that case the lists are compared.
     let compared = match all.iter().all(|member| member.info.is_ok()) {
         true => Some(verification::compare(members, &all).await),
         false => {
@@ -161,13 +163,15 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
 async fn health(members: &Members, all: &[Member]) -> Finding {
     let queries = all.iter().map(|member| async move {
         let Ok(info) = &member.info else { return Some(format!("{} does not respond", member.name())) };
-        // A member whose data differs from the majority's serves no keys, but still votes. That does not stop a migration back to etcd.
+        // A member whose data differs from the majority's serves no keys, but still votes. That does not stop
+        // a migration back to etcd.
         if let Some(reason) = info.status.errors.iter().find(|error| error.contains("serves no keys")) {
             return (members.to == Kind::Cairn).then(|| format!("{}: {reason}", member.name()));
         }
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         match members.send_to(&member.listed, request).await {
-            // A denied read also shows that the member serves. Learners do not serve linearizable reads, so their errors are ignored.
+            // A denied read also shows that the member serves. Learners do not serve linearizable reads, so
+            // their errors are ignored.
             Err(error) if !error.is(api::Error::PermissionDenied) && !member.listed.is_learner => {
                 Some(format!("{}: {error}", member.name()))
             }
@@ -185,7 +189,8 @@ async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
     overviews.iter().flatten().any(|one| one.has_tenancy())
 }
 
-/// Fails if an alarm is active. The exception is `CORRUPT` on the way back to etcd with members that are known to differ, because that alarm is only another sign of the difference.
+/// Fails if an alarm is active. The exception is `CORRUPT` on the way back to etcd with members that are
+/// known to differ, because that alarm is only another sign of the difference.
 async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     match members.alarms().await {
         Ok(alarms) if alarms.is_empty() => Pass("none".to_owned()),
@@ -210,7 +215,8 @@ async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     }
 }
 
-/// Finds a member whose etcd release serves some requests without a login. The version decides; a test request would show nothing, since a client certificate logs this command in.
+/// Finds a member whose etcd release serves some requests without a login. The version decides; a test
+/// request would show nothing, since a client certificate logs this command in.
 fn lenient_member(all: &[Member]) -> Option<&Member> {
     let is_lenient = |version| matches!(version, (3, 4, ..42) | (3, 5, ..28) | (3, 6, ..9));
     etcds(all).find_map(|(version, member)| is_lenient(version).then_some(member))
@@ -315,7 +321,8 @@ fn disk(all: &[Member]) -> Finding {
     ))
 }
 
-/// Lists what will happen to each member, in the order of the migration. An unknown name in `--replace` fails, because the member that was meant would be converted in place.
+/// Lists what will happen to each member, in the order of the migration. An unknown name in `--replace`
+/// fails, because the member that was meant would be converted in place.
 fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Finding> {
     let mut moving: Vec<&Member> = all.iter().filter(|member| member.is_to_move(to)).collect();
     moving.sort_by_key(|member| member.leads());
@@ -325,7 +332,8 @@ fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Fi
         }
         None => Note(format!("{} will be converted in place, and its old files are kept", member.name())),
     });
-    // A name is accepted if the new member's URL is in the cluster, because an earlier run may have replaced the old member.
+    // A name is accepted if the new member's URL is in the cluster, because an earlier run may have replaced
+    // the old member.
     let unknown = replaced.iter().filter(|(name, url)| {
         !all.iter().any(|member| member.listed.name == **name || member.listed.peer_ur_ls.contains(url))
     });

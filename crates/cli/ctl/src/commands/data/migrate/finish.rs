@@ -1,6 +1,8 @@
-//! `cairn migrate finish`: raises the cluster version, after which the cluster cannot go back to an older etcd.
+//! `cairn migrate finish`: raises the cluster version, after which the cluster cannot go back to an older
+//! etcd.
 //!
-//! The request is that of `etcdctl downgrade cancel`, after which the cluster version rises to the highest that all members support.
+//! The request is that of `etcdctl downgrade cancel`, after which the cluster version rises to the highest
+//! that all members support.
 
 use std::io::{self, IsTerminal as _};
 

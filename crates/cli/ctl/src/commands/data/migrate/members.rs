@@ -1,4 +1,5 @@
-//! Sends requests to the members of a cluster while a migration replaces their servers. A scan finds the members.
+//! Sends requests to the members of a cluster while a migration replaces their servers. A scan finds the
+//! members.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -199,7 +200,8 @@ impl Members {
             }
             members.push(Member { listed: row.listed.clone(), info: link.map(ServerInfo::of) });
         }
-        // The voters' addresses are added to the endpoints of later scans, because all members in `--endpoints` may be replaced.
+        // The voters' addresses are added to the endpoints of later scans, because all members in
+        // `--endpoints` may be replaced.
         let known = &mut self.scanner.settings.endpoints;
         known.retain(|endpoint| !voters.contains(endpoint));
         known.extend(voters.clone());
@@ -207,7 +209,8 @@ impl Members {
             self.settings.endpoints = voters;
         }
         self.topology = scan.topology;
-        // A learner that only some members list never responds. It is left out, so that it does not block a migration back to etcd.
+        // A learner that only some members list never responds. It is left out, so that it does not block a
+        // migration back to etcd.
         let is_unstarted = |member: &Member| member.listed.is_learner && member.listed.name.is_empty();
         if self.to == Kind::Etcd
             && members.iter().any(is_unstarted)
@@ -244,7 +247,8 @@ impl Members {
         self.link(member).await.map(ServerInfo::of)
     }
 
-    /// Returns a connection to a member, with a fresh status. A broken connection is replaced by one that leads to the same cluster ID and member ID.
+    /// Returns a connection to a member, with a fresh status. A broken connection is replaced by one that
+    /// leads to the same cluster ID and member ID.
     pub(super) async fn link(&self, member: &Listed) -> Result<Link, String> {
         let is_it =
             |link: &Link| (link.header().cluster_id, link.header().member_id) == (self.cluster_id, member.id);
@@ -266,7 +270,8 @@ impl Members {
         Ok(link)
     }
 
-    /// If the process that serves at a member's address does not belong to this cluster, returns its member ID.
+    /// If the process that serves at a member's address does not belong to this cluster, returns its member
+    /// ID.
     pub(super) async fn foreign_member_at(&self, member: &Listed) -> Option<u64> {
         let rows = &self.topology.members;
         let row = rows.iter().find(|row| row.listed.id == member.id)?;

@@ -41,14 +41,16 @@ fn stopped(message: impl std::fmt::Display) -> Failure {
 }
 
 impl Steps {
-    /// Completes the step at which an earlier run was stopped: the switch of a member that is down, or the join of a learner.
+    /// Completes the step at which an earlier run was stopped: the switch of a member that is down, or the
+    /// join of a learner.
     pub(super) async fn finish_last(&mut self) -> Result<(), Failure> {
         let all = self.query_all().await?;
         let failures: Vec<&Member> = all.iter().filter(|member| member.info.is_err()).collect();
         let learners: Vec<&Member> = all.iter().filter(|member| member.listed.is_learner).collect();
         match (&failures[..], &learners[..]) {
             ([member], []) => self.switch_server(member, &all).await?,
-            // Only a learner that `--replace` names is joined. Any other learner was not added by this command, and the checks report it.
+            // Only a learner that `--replace` names is joined. Any other learner was not added by this
+            // command, and the checks report it.
             ([] | [_], [new])
                 if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.members.to) =>
             {
@@ -105,7 +107,8 @@ impl Steps {
         let successors = all.iter().filter(|member| {
             member.listed.id != leaving.listed.id && !member.listed.is_learner && member.info.is_ok()
         });
-        // Members that are already migrated are preferred, since any other would have to transfer leadership again.
+        // Members that are already migrated are preferred, since any other would have to transfer leadership
+        // again.
         let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.members.to)) else {
             return Ok(());
         };
@@ -128,7 +131,8 @@ impl Steps {
         Err(stopped(format!("cannot transfer leadership: {} is still the leader{last}", leaving.name())))
     }
 
-    /// Prints how to switch a member's server, and waits until the operator has done so. The wait also ends if the operator switches another member instead.
+    /// Prints how to switch a member's server, and waits until the operator has done so. The wait also ends
+    /// if the operator switches another member instead.
     async fn switch_server(&self, member: &Member, all: &[Member]) -> Result<(), Failure> {
         let name = member.name();
         line(&format!("  On the machine of {name} ({})", member.listed.peer_ur_ls.join(", ")))?;
@@ -174,7 +178,8 @@ impl Steps {
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
             }
-            // One member may be down, because the operator may be switching another member than this one. Two stop the migration.
+            // One member may be down, because the operator may be switching another member than this one. Two
+            // stop the migration.
             let silent =
                 failures.iter().filter(|count| **count >= MAX_FAILURES).count() + usize::from(own.is_err());
             if let Some(at) = failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| silent > 1)
@@ -291,7 +296,8 @@ impl Steps {
             let Some(behind) = behind else {
                 return self.report(verification::compare(&self.members, &all).await, &all);
             };
-            // The member lists are compared while waiting, because a member with a wrong list may never catch up, and a member that exists only in such a list never responds.
+            // The member lists are compared while waiting, because a member with a wrong list may never catch
+            // up, and a member that exists only in such a list never responds.
             if self.members.to == Kind::Cairn
                 && let Some(lists) = self.members.compare_lists(&all).await
             {

@@ -20,7 +20,8 @@ const SUBJECTS: [Subject; 6] = [
 
 /// The result of a comparison.
 pub(super) enum ComparisonResult {
-    /// The members have the same data at this revision. The sentences name what could not be compared, for example for lack of a permission.
+    /// The members have the same data at this revision. The sentences name what could not be compared, for
+    /// example for lack of a permission.
     Same(i64, Vec<String>),
     /// The members differ, as the text describes.
     Different(String),

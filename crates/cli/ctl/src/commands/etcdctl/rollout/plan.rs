@@ -1,15 +1,21 @@
 //! Decides whether a change of the StatefulSet keeps the quorum.
 //!
-//! Kubernetes deletes surplus pods at once. It then replaces the others from the highest ordinal down, and waits until each is ready. With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready, and it never consults the disruption budget. So when it stops a pod, all higher pods are ready, and the lower ones are as they were before the change. The quorum is most at risk during the restart of the highest ready pod.
+//! Kubernetes deletes surplus pods at once. It then replaces the others from the highest ordinal down, and
+//! waits until each is ready. With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready,
+//! and it never consults the disruption budget. So when it stops a pod, all higher pods are ready, and the
+//! lower ones are as they were before the change. The quorum is most at risk during the restart of the
+//! highest ready pod.
 //!
-//! A broken pod above all ready ones therefore does not block the change. That is the state after a failed upgrade.
+//! A broken pod above all ready ones therefore does not block the change. That is the state after a failed
+//! upgrade.
 
 /// What a pod's metrics port reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pod {
     Unreachable,
     NotReady,
-    /// The member is ready, but Kubernetes may not count the pod as ready yet. Once it does, a rollout that is under way stops the next pod.
+    /// The member is ready, but Kubernetes may not count the pod as ready yet. Once it does, a rollout that
+    /// is under way stops the next pod.
     JustStarted,
     Ready,
 }
@@ -23,7 +29,8 @@ pub(super) struct View {
     pub(super) previous: Option<usize>,
     /// The ordinals of the members; `None` if the member list could not be read.
     pub(super) members: Option<Vec<usize>>,
-    /// The state of each pod, by ordinal. Includes every member, every pod that stays, and the first surplus pod.
+    /// The state of each pod, by ordinal. Includes every member, every pod that stays, and the first surplus
+    /// pod.
     pub(super) pods: Vec<Pod>,
 }
 
@@ -61,7 +68,8 @@ impl View {
     pub(super) fn step(&self) -> Step {
         let (stay, go) = self.pods.split_at(self.replicas);
         let surplus = self.members.iter().flatten().copied().filter(|at| *at >= self.replicas);
-        // Members that are down are removed first, since that raises the number of failures that the cluster tolerates.
+        // Members that are down are removed first, since that raises the number of failures that the cluster
+        // tolerates.
         let next = surplus.max_by_key(|at| (!self.is_ready(*at), *at));
         let is_reachable = |pods: &[Pod]| pods.iter().any(|pod| *pod != Pod::Unreachable);
         let has_shrunk = self.previous.is_some_and(|previous| previous > self.replicas) || is_reachable(go);
@@ -78,7 +86,8 @@ impl View {
         let Some(highest) = (0..self.replicas).rfind(|at| self.is_ready(*at)) else {
             return Step::Wait(WaitReason::NoPodReady);
         };
-        // A cluster of one or two members loses its quorum during any restart, so its changes are not refused for that.
+        // A cluster of one or two members loses its quorum during any restart, so its changes are not refused
+        // for that.
         let spare = self.replicas - quorum;
         if spare > 0 && self.not_ready().filter(|at| *at < highest).count() >= spare {
             return Step::Refuse(RefusalReason::Restart(highest));

@@ -1,4 +1,5 @@
-//! Parses the three file formats of `import`. A file's outer shape, or the fields of its first entry, show which format it has.
+//! Parses the three file formats of `import`. A file's outer shape, or the fields of its first entry, show
+//! which format it has.
 //!
 //! | written by | shape | key | value |
 //! |---|---|---|---|
@@ -6,7 +7,8 @@
 //! | `etcdctl get -w json` | `{"header": …, "kvs": […]}`, or that list with its revisions | base64 | base64; absent if empty |
 //! | `consul kv export`, `/v1/kv/?recurse` | `[…]`, with field names in either case | text | base64; null if empty |
 //!
-//! Consul does not require the field `flags`, but a list without it could also have been cut out of a file in one of the other two formats. [`ConsulEvidence`] decides that case.
+//! Consul does not require the field `flags`, but a list without it could also have been cut out of a file in
+//! one of the other two formats. [`ConsulEvidence`] decides that case.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -61,12 +63,15 @@ enum Format {
 
 type Fields = Map<String, Value>;
 
-/// The evidence that a bare list comes from Consul: a field that only Consul has, or else that all values are base64-encoded text and the keys are not. Plain values such as `8080` and `true` are valid base64, but do not decode to text.
+/// The evidence that a bare list comes from Consul: a field that only Consul has, or else that all values are
+/// base64-encoded text and the keys are not. Plain values such as `8080` and `true` are valid base64, but do
+/// not decode to text.
 #[derive(Default)]
 struct ConsulEvidence {
     has_own_field: bool,
     has_plain_key: bool,
-    /// The first line whose key is base64-encoded text, and the first line whose value does not decode to text.
+    /// The first line whose key is base64-encoded text, and the first line whose value does not decode to
+    /// text.
     encoded_key: Option<u64>,
     binary_value: Option<u64>,
 }
@@ -87,7 +92,8 @@ impl ConsulEvidence {
 
 type Visit<'a> = &'a mut dyn FnMut(Entry) -> Result<(), String>;
 
-/// Reads a list of entries. `format` is `None` if the list is the whole file; its first entry then decides the format.
+/// Reads a list of entries. `format` is `None` if the list is the whole file; its first entry then decides
+/// the format.
 fn list(
     scanner: &mut Scanner<'_>,
     mut format: Option<Format>,
@@ -231,7 +237,8 @@ fn entry(fields: &Fields, format: Format, line: u64, info: &mut FileInfo) -> Res
     Ok(Entry { key, value, lease, is_lock, line })
 }
 
-/// Reads an integer field, which is 0 if it is absent. The JSON gateway quotes long numbers, and some tools give them an exponent.
+/// Reads an integer field, which is 0 if it is absent. The JSON gateway quotes long numbers, and some tools
+/// give them an exponent.
 fn integer(field: Option<&Value>) -> Option<i128> {
     match field {
         None | Some(Value::Null) => Some(0),
@@ -240,7 +247,8 @@ fn integer(field: Option<&Value>) -> Option<i128> {
     }
 }
 
-/// Whether the number `found` in a file equals `exact`, or is `exact` as rounded by a tool such as jq, which prints a float with 14 digits or more.
+/// Whether the number `found` in a file equals `exact`, or is `exact` as rounded by a tool such as jq, which
+/// prints a float with 14 digits or more.
 fn is_rounded_from(found: i128, exact: i128) -> bool {
     let may_be_rounded = found % 10 == 0 || found as f64 as i128 == found;
     found == exact || may_be_rounded && found.abs_diff(exact) <= exact.unsigned_abs() / 10_u128.pow(13)

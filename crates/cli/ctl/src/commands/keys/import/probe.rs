@@ -1,4 +1,5 @@
-//! The requests of an import that change nothing: reads of the current keys, and checks of permissions and sizes. They all work without a permission for the keys that lie between the file's keys.
+//! The requests of an import that change nothing: reads of the current keys, and checks of permissions and
+//! sizes. They all work without a permission for the keys that lie between the file's keys.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -17,7 +18,8 @@ use crate::writing::write::{self, operation};
 /// The requests that are in flight at once.
 const CONCURRENT: usize = 8;
 
-/// The state in the cluster of a key in the file. The value is not kept, since it can be much longer than the value in the file.
+/// The state in the cluster of a key in the file. The value is not kept, since it can be much longer than the
+/// value in the file.
 #[derive(Clone, Copy)]
 pub(super) struct Found {
     pub(super) has_same_value: bool,
@@ -61,7 +63,8 @@ impl Probe<'_> {
         Ok(found)
     }
 
-    /// Whether the range from the least to the greatest of these keys is empty, as in an import to a new prefix.
+    /// Whether the range from the least to the greatest of these keys is empty, as in an import to a new
+    /// prefix.
     async fn is_vacant(&self, entries: &[Entry]) -> bool {
         let keys = || entries.iter().map(|entry| &entry.key);
         let Some((least, greatest)) = keys().min().zip(keys().max()) else { return true };
@@ -83,7 +86,8 @@ impl Probe<'_> {
 
     /// Fails unless the members accept a request as large as the one that writes this key.
     pub(super) async fn check_size(&self, entry: &Entry, real: TxnRequest) -> Result<(), Failure> {
-        // The test request has the real operations, but never runs the write. A second read replaces the comparison, so that the size stays the same.
+        // The test request has the real operations, but never runs the write. A second read replaces the
+        // comparison, so that the size stays the same.
         let request = |_: &[Entry]| TxnRequest {
             success: vec![real.failure.clone(); 2].concat(),
             ..never_run(real.success.clone())
@@ -91,7 +95,8 @@ impl Probe<'_> {
         self.send_first(1, std::slice::from_ref(entry), "write", request).await.map(drop)
     }
 
-    /// Sends the requests for all keys, several at once. Returns what they have read, or the failure of the first key that has one.
+    /// Sends the requests for all keys, several at once. Returns what they have read, or the failure of the
+    /// first key that has one.
     async fn send_all(
         &self,
         entries: &[Entry],
@@ -112,7 +117,8 @@ impl Probe<'_> {
         stream::iter(batches).buffered(CONCURRENT).try_concat().await
     }
 
-    /// Sends the request for as many of the first keys as the members accept, and returns their number with the responses.
+    /// Sends the request for as many of the first keys as the members accept, and returns their number with
+    /// the responses.
     async fn send_first(
         &self,
         in_flight: usize,
@@ -153,7 +159,8 @@ fn found(entry: &Entry, response: ResponseOp) -> Option<Found> {
     })
 }
 
-/// Builds a transaction whose operations the members check, but never run. Members check both branches, and a transaction without comparisons always takes the success branch.
+/// Builds a transaction whose operations the members check, but never run. Members check both branches, and a
+/// transaction without comparisons always takes the success branch.
 fn never_run(failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { failure, ..TxnRequest::default() }
 }

@@ -63,7 +63,8 @@ impl Reverse {
         let has_gaps = !self.revisions.gaps(span).is_empty();
         let mut flags = Vec::from_iter(self.revisions.flag("only").filter(|_| has_gaps));
         flags.extend(self.has_leases.then(|| "--include-leased".to_owned()));
-        // Without a checksum, the command could run on a cluster with another history. It then lacks `--yes`, and shows its plan first.
+        // Without a checksum, the command could run on a cluster with another history. It then lacks `--yes`,
+        // and shows its plan first.
         let plan = sum.ok().map(|sum| sum.value());
         let is_confirmed = plan.is_some() && !tty::stdout().is_terminal();
         let keys = Keys::Prefix(prefix.to_vec());

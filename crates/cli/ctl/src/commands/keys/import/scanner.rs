@@ -1,4 +1,5 @@
-//! Walks the outer lists of a JSON file of any length, in UTF-8 or UTF-16, and counts its lines. `serde_json` parses the items.
+//! Walks the outer lists of a JSON file of any length, in UTF-8 or UTF-16, and counts its lines. `serde_json`
+//! parses the items.
 
 use std::io::{self, Read};
 
@@ -62,7 +63,8 @@ impl<'a> Scanner<'a> {
             self.at = 0;
             match result {
                 DecoderResult::InputEmpty => self.decoder = (!bytes.is_empty()).then_some(decoder),
-                // The input is invalid here. A byte that is not UTF-8 is appended, so that the parser reports the error with its line.
+                // The input is invalid here. A byte that is not UTF-8 is appended, so that the parser reports
+                // the error with its line.
                 DecoderResult::Malformed(..) => self.text.push(0xff),
                 DecoderResult::OutputFull => unreachable!("the text has room for the whole chunk"),
             }
@@ -104,7 +106,8 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// Calls `item` at each item between two brackets. A comma may follow the last one, as it does when a line was deleted.
+    /// Calls `item` at each item between two brackets. A comma may follow the last one, as it does when a
+    /// line was deleted.
     pub(super) fn list(
         &mut self,
         [open, close]: [u8; 2],

@@ -1,6 +1,7 @@
 //! The keys of an import file, after they are checked and renamed by `--to-prefix`.
 //!
-//! The keys are copied to an unnamed temporary file. So memory does not grow with the values, standard input can be read repeatedly, and an edit of the file after the plan was shown changes nothing.
+//! The keys are copied to an unnamed temporary file. So memory does not grow with the values, standard input
+//! can be read repeatedly, and an edit of the file after the plan was shown changes nothing.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -19,7 +20,8 @@ use crate::commands::keys::meter::Meter;
 
 /// A copy below this size stays in memory, and needs no writable directory.
 const IN_MEMORY: usize = 16 << 20;
-/// The most keys and bytes in a part, which is what is processed at a time. The number of keys is a multiple of the 127 in a default request.
+/// The most keys and bytes in a part, which is what is processed at a time. The number of keys is a multiple
+/// of the 127 in a default request.
 const PART_KEYS: usize = 32 * 127;
 const PART_BYTES: u64 = 4 << 20;
 /// The bytes of the copy that are written or read at once, and that share an allocation.
@@ -54,7 +56,8 @@ fn ends_in_name(prefix: &[u8]) -> bool {
     prefix.last().is_some_and(|last| !last.is_ascii_punctuation())
 }
 
-/// The new name of the key that consists of `from` and `rest`, with `to` instead of `from`. Exactly one separator is put between the two parts.
+/// The new name of the key that consists of `from` and `rest`, with `to` instead of `from`. Exactly one
+/// separator is put between the two parts.
 fn moved_key(from: &[u8], to: &[u8], rest: &[u8]) -> Vec<u8> {
     match rest.first().filter(is_separator) {
         // Consul's keys have no leading slash, so one is inserted after the new prefix.
@@ -72,7 +75,8 @@ fn duplicate(hashes_and_lines: &mut [(u64, u64, u64)]) -> Option<(u64, u64)> {
     pairs.find(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1)).map(|pair| (pair[0].2, pair[1].2))
 }
 
-/// Gives the new prefix `to` the separator that `from` ends with. `/staging` in place of `/prod/` means `/staging/`, and `staging` in place of `prod:` means `staging:`.
+/// Gives the new prefix `to` the separator that `from` ends with. `/staging` in place of `/prod/` means
+/// `/staging/`, and `staging` in place of `prod:` means `staging:`.
 fn with_separator(from: &[u8], to: Bytes) -> Bytes {
     match from.last().filter(is_separator) {
         Some(last) if ends_in_name(&to) => [&to[..], &[*last]].concat().into(),
@@ -145,7 +149,8 @@ impl Source {
         }
         info.notes.iter().for_each(|note| eprintln!("Note: {note}."));
         let copy = RefCell::new(copy.into_inner().map_err(|error| no_copy(error.error()))?);
-        // Two keys that differ only in a separator after the old prefix, as `a` and `/a` do, can get the same new name.
+        // Two keys that differ only in a separator after the old prefix, as `a` and `/a` do, can get the same
+        // new name.
         let keeps_separator = from.last().filter(is_separator).is_some_and(|last| to.last() == Some(last));
         let can_collide = common.len() <= from.len() && !keeps_separator;
         let moved = (!to.is_empty()).then_some((from, to));
@@ -166,7 +171,8 @@ impl Source {
         Ok(source)
     }
 
-    /// Whether the export is older than `revision`, supposing that the file is from the same cluster. False if the keys are renamed.
+    /// Whether the export is older than `revision`, supposing that the file is from the same cluster. False
+    /// if the keys are renamed.
     pub(super) fn predates(&self, revision: i64) -> bool {
         self.moved.is_none() && self.info.revision.is_some_and(|exported| exported < revision)
     }

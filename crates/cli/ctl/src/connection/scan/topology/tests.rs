@@ -1,4 +1,5 @@
-//! Tests the conclusions of a scan on a model of three machines and a fourth process, with every list of their endpoints.
+//! Tests the conclusions of a scan on a model of three machines and a fourth process, with every list of
+//! their endpoints.
 
 use api::cairnpb::{Fence, Replica};
 use api::etcdserverpb::ResponseHeader;

@@ -1,4 +1,5 @@
-//! Finds the restored Services whose cluster IP or node port has since been given to another Service. Kubernetes never repairs such a conflict.
+//! Finds the restored Services whose cluster IP or node port has since been given to another Service.
+//! Kubernetes never repairs such a conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,8 @@ pub(super) async fn find(
     if by_folder.is_empty() {
         return Ok(());
     }
-    // Services that the undo returns to the wanted state are not compared, because they had no conflict in that state.
+    // Services that the undo returns to the wanted state are not compared, because they had no conflict in
+    // that state.
     let undone = undo.steps.iter().filter(|step| step.action.writes() || step.action == Action::AlreadyDone);
     let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();
     for (folder, services) in by_folder {

@@ -1,6 +1,11 @@
-//! Finds the restored objects whose encryption key was rotated out. A single such object makes every list request for its kind fail, and keeps an API server from becoming ready.
+//! Finds the restored objects whose encryption key was rotated out. A single such object makes every list
+//! request for its kind fail, and keeps an API server from becoming ready.
 //!
-//! The API server's encryption configuration is not in the store. But a rotation rewrites all objects before it drops an encryption key. So an encryption key counts as dropped if no existing object of the kind uses it, and one was written later with another key. If the kind has no objects, the key counts as dropped if a later object of any kind uses another key, since kinds can have keys of their own. Plain text counts as a key, because the provider `identity` can be dropped too.
+//! The API server's encryption configuration is not in the store. But a rotation rewrites all objects before
+//! it drops an encryption key. So an encryption key counts as dropped if no existing object of the kind uses
+//! it, and one was written later with another key. If the kind has no objects, the key counts as dropped if a
+//! later object of any kind uses another key, since kinds can have keys of their own. Plain text counts as a
+//! key, because the provider `identity` can be dropped too.
 
 use std::collections::BTreeMap;
 

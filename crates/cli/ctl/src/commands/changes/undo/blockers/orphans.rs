@@ -1,4 +1,5 @@
-//! Finds the objects that an undo would restore without their Namespace, without their definition, or without any of their owners.
+//! Finds the objects that an undo would restore without their Namespace, without their definition, or without
+//! any of their owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,8 @@ pub(super) async fn find(
     let mut containers: BTreeMap<Container, Vec<_>> = BTreeMap::new();
     let mut owner_cache = BTreeMap::new();
     let revived = Vec::from_iter(objects.iter().filter(|one| one.step.revives));
-    // Objects whose paths differ only in the name have the same containers, which are looked up once for each such group.
+    // Objects whose paths differ only in the name have the same containers, which are looked up once for each
+    // such group.
     let differ_only_in_name = |one: &&Object<'_>, next: &&Object<'_>| {
         let renamed = Path { name: next.path.name, ..one.path };
         renamed == next.path
@@ -72,13 +74,15 @@ async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String
             return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_with(&key)));
         }
         Some(_) => true,
-        // The cluster has no version of the container. An undo from a backup can reach back further than the cluster's history, so the deletion may be compacted.
+        // The cluster has no version of the container. An undo from a backup can reach back further than the
+        // cluster's history, so the deletion may be compacted.
         None => undo.backup.is_some() && roots::is_root(undo.cluster, &container.root).await?,
     };
     Ok(is_deleted.then(|| format!("its {} is deleted, and this undo does not restore it", title(container))))
 }
 
-/// If all owners of an object are deleted and the plan restores none of them, returns the key of one owner. `newest` caches the newest versions of the keys that were looked up before.
+/// If all owners of an object are deleted and the plan restores none of them, returns the key of one owner.
+/// `newest` caches the newest versions of the keys that were looked up before.
 async fn lost_owner(
     cluster: &Cluster,
     object: &Object<'_>,

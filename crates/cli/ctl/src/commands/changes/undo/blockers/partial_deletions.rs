@@ -1,4 +1,5 @@
-//! Finds the objects for which a plan undoes only the last part of a deletion: they would come back still marked for deletion, or, for a container, without their contents.
+//! Finds the objects for which a plan undoes only the last part of a deletion: they would come back still
+//! marked for deletion, or, for a container, without their contents.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ pub(super) async fn find(
     }
     let mut by_end = BTreeMap::new();
     for Object { wanted, path, .. } in encrypted {
-        // If the plan also restores the object's container, whose deletion began after `--to`, then the object was deleted with it, and was not marked at `--to`.
+        // If the plan also restores the object's container, whose deletion began after `--to`, then the
+        // object was deleted with it, and was not marked at `--to`.
         let is_explained = Container::around(path).iter().any(|one| containers.contains(one));
         if !is_explained && let Some(end) = deletion_start::likely_end(undo.history(), path, wanted).await? {
             by_end.insert(end, wanted);
@@ -52,7 +54,8 @@ pub(super) async fn find(
     Ok(())
 }
 
-/// Returns the reason why a container would not be restored completely. Objects that `--kind` or `--exclude` leave out do not count as missing.
+/// Returns the reason why a container would not be restored completely. Objects that `--kind` or `--exclude`
+/// leave out do not count as missing.
 async fn incomplete(
     undo: &Undo<'_>,
     container: &Container,
