@@ -1,7 +1,8 @@
 """Measures restores, each until the new member has counted its keys. Prints a table for each shape of data.
 
 `pods` has 100,000 values of 10 kB, and `small` 2 million of 200 bytes. `hour` has 100,000 of 1 kB, and increments with an hour of
-500 updates per second and a compaction every five minutes. Values compress to about a half. The peak memory is that of the command.
+500 updates per second and a compaction every five minutes; its restore goes to the state with the longest replay.
+Values compress to about a half. The peak memory is that of the command.
 The searches run `cairn log` on the same backups: for the deletions of a namespace, of which there are none, and for the ten newest changes.
 The exit code is 1 if a target is missed. The targets for time apply without --scale and --cold.
 """
@@ -10,6 +11,7 @@ import argparse
 import base64
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import pathlib
@@ -40,7 +42,7 @@ SEARCHES = {
     "`cairn log --namespace shop --deletions`": ["--namespace=shop", "--deletions"],
     "`cairn log --limit 10`": ["--limit=10"],
 }
-# The longest that a search may take, in times of a restore. It may need no more memory.
+# The longest that a search may take for each full backup, in times of a restore. It may need no more memory.
 SLOWEST_SEARCH = 1.5
 CLIENTS = 50
 PATIENCE = 1_800
@@ -57,7 +59,7 @@ class Shape(NamedTuple):
 SHAPES = {
     "pods": Shape(100_000, 10_000, 1, {SNAPSHOT: 0.8, RESTORE: 0.9, GET: 0.6}),
     "small": Shape(2_000_000, 200, 1, {SNAPSHOT: 0.55, RESTORE: 0.6, GET: 0.3}),
-    "hour": Shape(100_000, 1_000, 3_600 * 500, {}),
+    "hour": Shape(100_000, 1_000, 3_600 * 500, {RESTORE: 1.7}),
 }
 
 
@@ -159,6 +161,14 @@ class Site:
             server.stop()
         shutil.rmtree(self.member.data)
 
+    def replay_ends(self) -> list[list[str]]:
+        """For each full backup, the flags that select its last state. The longest replay comes first."""
+        manifests = (json.loads(path.read_bytes()) for path in self.backups.glob("*/manifest/*.json"))
+        fulls = sorted({manifest["full"]["revision"] for manifest in manifests})
+        ends = [(end - start, [f"--at={end - 1}"]) for start, end in itertools.pairwise(fulls)]
+        ends.append((fulls[0] + self.shape.updates - fulls[-1], []))
+        return [flags for _, flags in sorted(ends, reverse=True)]
+
     def evict(self) -> None:
         """Drops the snapshot and the backups from the page cache."""
         for path in filter(pathlib.Path.is_file, self.folder.rglob("*")):
@@ -183,6 +193,8 @@ class Site:
 def compare(site: Site, options: argparse.Namespace) -> Iterator[str]:
     """Prints the table, and yields the targets that are missed."""
     url, restore = f"file://{site.backups}", ["snapshot", "restore", site.snapshot]
+    # The other shapes have no increments to speak of, and their newest state counts.
+    replay_ends = site.replay_ends() if site.shape.updates > CLIENTS else [[]]
     jobs: dict[str, tuple[list[str], str | None]] = {
         "Copy and sync": (["dd", f"if={site.snapshot}", f"of={site.folder}/copy", "bs=1M", "conv=fsync"], None),
         ETCD: ([f"{options.etcd_dir}/etcdutl", *restore], f"{options.etcd_dir}/etcd"),
@@ -190,15 +202,16 @@ def compare(site: Site, options: argparse.Namespace) -> Iterator[str]:
     for suffix, cairn in [("", options.cairn), (", older", options.older)]:
         if cairn:
             jobs[SNAPSHOT + suffix] = [cairn, *restore], cairn
-            jobs[RESTORE + suffix] = [cairn, "restore", url], cairn
-            jobs[GET + suffix] = [cairn, "backup", "get", url, key(2)], None
+            jobs[RESTORE + suffix] = [cairn, "restore", url, *replay_ends[0]], cairn
+            jobs[GET + suffix] = [cairn, "backup", "get", url, key(2), *replay_ends[0]], None
     for name, flags in SEARCHES.items():
         jobs[name] = [options.cairn, "log", f"--backup-url={url}", *flags], None
     rounds = [{name: site.measure(*job, options.cold) for name, job in jobs.items()} for _ in range(options.rounds)]
     costs = {name: Cost(*map(statistics.median, zip(*(one[name] for one in rounds), strict=True))) for name in jobs}
     full = max(path.stat().st_size for path in site.backups.glob("*/full/*"))
     increments = sum(path.stat().st_size for path in site.backups.rglob("*.log"))
-    print(f"{site.shape.keys:,} keys; full backup {full / 1e6:,.0f} MB, increments {increments / 1e6:,.0f} MB\n")
+    fulls = sum(path.stat().st_size for path in site.backups.glob("*/full/*"))
+    print(f"{site.shape.keys:,} keys; full backups {fulls / 1e6:,.0f} MB, increments {increments / 1e6:,.0f} MB\n")
     print("| | Time, s | Ratio to etcd | CPU time, s | Written, MB | Peak memory, MB |\n|---|---|---|---|---|---|")
     for name, (seconds, cpu, written, peak) in costs.items():
         ratio = seconds / costs[ETCD].seconds
@@ -206,11 +219,11 @@ def compare(site: Site, options: argparse.Namespace) -> Iterator[str]:
         if options.scale == 1 and not options.cold and ratio > site.shape.targets.get(name, ratio):
             yield f"{name} takes more than {site.shape.targets[name]} times as long as etcd"
     for name in SEARCHES:
-        if costs[name].seconds > SLOWEST_SEARCH * costs[RESTORE].seconds:
+        if costs[name].seconds > SLOWEST_SEARCH * len(replay_ends) * costs[RESTORE].seconds:
             yield f"{name} takes more than {SLOWEST_SEARCH} times as long as {RESTORE}"
         if costs[name].peak_bytes > costs[RESTORE].peak_bytes:
             yield f"{name} needs more memory than {RESTORE}"
-    if site.shape.targets and costs[RESTORE].written_bytes > MOST_WRITTEN * (full + increments):
+    if costs[RESTORE].written_bytes > MOST_WRITTEN * (full + increments):
         yield f"{RESTORE} writes more than {MOST_WRITTEN} times the data"
 
 

@@ -1,4 +1,4 @@
-"""Measures Cairn beside etcd, and rewrites the main tables of benches/results.md. Run it on an idle machine.
+"""Measures Cairn beside etcd and t4, and rewrites the main tables of benches/results.md. Run it on an idle machine.
 
 Each load is written as soon as it is measured. If one fails, its cells say so, the others still run, and the exit code
 is 1.
@@ -41,8 +41,8 @@ class Measure:
     limit: float = math.inf
 
 
-# The rounds of the reference, and those of Cairn. A server that has failed has none.
-Result = tuple[Measure, list[float], list[float]]
+# The rounds of each reference, and those of Cairn. A server that has failed has no rounds, and one that cannot take part has None.
+Result = tuple[Measure, list[list[float] | None], list[float]]
 Load = Callable[[argparse.Namespace, str], list[Result]]
 
 PAGES, REQUESTS, EVENTS = (
@@ -63,7 +63,11 @@ def tables(gigabytes: float) -> dict[str, list[tuple[str, str, Load]]]:
     """The name, the description and the function of each load, by the heading of its table."""
 
     def row(flags: str, *measures: Measure) -> Load:
-        return functools.partial(compare, flags.split(), measures)
+        return functools.partial(compare, ["etcd"], flags.split(), measures)
+
+    def with_t4(flags: str, *measures: Measure) -> Load:
+        """A row of a table that has a column for t4."""
+        return functools.partial(compare, ["etcd", "t4"], flags.split(), measures)
 
     one, three = "--warmup=1 --seconds=3", "--warmup=1 --seconds=3 --members=3"
     steady, far = "--warmup=1 --seconds=10 --members=3", f"{three} --round-trip=40ms"
@@ -71,13 +75,13 @@ def tables(gigabytes: float) -> dict[str, list[tuple[str, str, Load]]]:
     joining = f"--warmup=6 --seconds=1 --members=3 --gigabytes={gigabytes}"
     return {
         "Objects of 10 kB": [
-            ("pages-50mb", "Lists from 50 MB", row(one, PAGES)),
-            ("pages-300mb", "Lists from 300 MB", row(one, PAGES)),
-            ("pages-updated", "Lists from 300 MB, written in random order", row(one, PAGES)),
-            ("pages-zstd", "Lists from 300 MB, which Cairn compresses", row(one, PAGES)),
-            ("get-10k", "Random gets from 300 MB", row(one, REQUESTS)),
-            ("txn-10k", "Updates", row(one, REQUESTS)),
-            ("watch-pods", "Puts of 20 kB with three watchers", row(one, EVENTS)),
+            ("pages-50mb", "Lists from 50 MB", with_t4(one, PAGES)),
+            ("pages-300mb", "Lists from 300 MB", with_t4(one, PAGES)),
+            ("pages-updated", "Lists from 300 MB, written in random order", with_t4(one, PAGES)),
+            ("pages-zstd", "Lists from 300 MB, which Cairn compresses", with_t4(one, PAGES)),
+            ("get-10k", "Random gets from 300 MB", with_t4(one, REQUESTS)),
+            ("txn-10k", "Updates", with_t4(one, REQUESTS)),
+            ("watch-pods", "Puts of 20 kB with three watchers", with_t4(one, EVENTS)),
         ],
         "Steady updates": [
             ("update-100", "100 updates per second", row(steady, CPU, P99, MEMORY)),
@@ -87,10 +91,11 @@ def tables(gigabytes: float) -> dict[str, list[tuple[str, str, Load]]]:
         "New member": [("new-member", f"A new member for {gigabytes:g} GB", row(joining, JOINING))],
         "Offline defragmentation": [("defrag", "150 MB", defragment)],
         "Small requests": [
-            ("get-1000", "Gets", row(one, REQUESTS)),
-            ("put-1000", "Puts", row(one, REQUESTS)),
-            ("put-1000", "Puts on three members", row(three, REQUESTS, MEMORY)),
-            ("put-rate-1000", "2,000 puts per second", row(one, MEMORY)),
+            ("get-1000", "Gets", with_t4(one, REQUESTS)),
+            ("put-1", "Puts of one client", with_t4(one, REQUESTS)),
+            ("put-1000", "Puts", with_t4(one, REQUESTS)),
+            ("put-1000", "Puts on three members", with_t4(three, REQUESTS, MEMORY)),
+            ("put-rate-1000", "2,000 puts per second", with_t4(one, MEMORY)),
         ],
         "Unusual data": [
             ("last-key", "The last of 100,000 keys", row("--seconds=1", TENFOLD)),
@@ -123,8 +128,8 @@ def main() -> None:
                 results = load(options, name)
             except (OSError, RuntimeError, LookupError, ValueError, subprocess.SubprocessError) as error:
                 print(f"{name}: {error!r}", file=sys.stderr)
-                results = [(Measure(""), [], [])]
-            failed |= not all(theirs and ours for _, theirs, ours in results)
+                results = [(Measure(""), [[]], [])]
+                            failed |= any([] in [*references, ours] for _, references, ours in results)
             lines = "".join(f"| {label} | {' | '.join(cells(*result))} |\n" for result in results)
             print(f"{lines}{name} took {time.monotonic() - began:.0f} s", flush=True)
             before, old, after = split(options.page, heading)
@@ -140,6 +145,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="NAME", help="a table or a load [default: all]")
     parser.add_argument("--cairn", default=ROOT / "target/release/cairn", help="[default: target/release/cairn]")
     parser.add_argument("--etcd", help="[default: in CAIRN_ETCD_BIN_DIR, else it is installed]")
+    parser.add_argument("--t4", help="[default: it is installed]")
     parser.add_argument("--driver", help="the binary of `cargo measure` [default: it is built]")
     parser.add_argument("--older", help="an earlier Cairn, with which `defrag` is also compared")
     parser.add_argument("--gigabytes", type=float, default=1, help="the data of `new-member` [default: 1]")
@@ -150,7 +156,7 @@ def parse() -> argparse.Namespace:
         parser.error(f"there is no table or load {min(unknown)}; --help lists them")
     if options.quick and options.page.resolve() == PAGE:
         parser.error("--quick gives no figures to publish: name a copy with --page")
-    for path in (options.cairn, options.etcd, options.driver, options.older, options.page):
+    for path in (options.cairn, options.etcd, options.t4, options.driver, options.older, options.page):
         if path and not os.path.isfile(path):
             parser.error(f"{path} does not exist")
     for heading in tables(1):
@@ -176,8 +182,8 @@ def split(page: pathlib.Path, heading: str) -> tuple[str, list[str], str]:
     return text[: found.start(1)], found[1].splitlines(keepends=True), text[found.end() :]
 
 
-def cells(measure: Measure, theirs: list[float], ours: list[float]) -> list[str]:
-    """Rounds before it divides, so that the ratio follows from the printed medians."""
+def cells(measure: Measure, references: list[list[float] | None], ours: list[float]) -> list[str]:
+    """Compares Cairn with the best reference. Rounds before it divides, so that the ratio follows from the printed medians."""
 
     def rounded(value: float) -> float:
         return measure.limit if value >= measure.limit else min(float(f"{value:.3g}"), measure.limit)
@@ -185,12 +191,20 @@ def cells(measure: Measure, theirs: list[float], ours: list[float]) -> list[str]
     def show(ratio: float) -> str:
         return f"{ratio:.2f}" if ratio >= 0.1 else f"{ratio:.3f}"
 
-    theirs, ours = list(map(rounded, theirs)), list(map(rounded, ours))
-    medians = [statistics.median(values or [math.nan]) for values in (theirs, ours)]
-    shown = ["failed" if math.isnan(each) else f"{'over ' * (each >= measure.limit)}{each:,g}" for each in medians]
-    if not (theirs and ours and all(theirs)):
+    def cell(values: list[float] | None) -> str:
+        if not values:
+            return "" if values is None else "failed"
+        median = statistics.median(map(rounded, values))
+        return f"{'over ' * (median >= measure.limit)}{median:,g}"
+
+    shown = [cell(values) for values in (*references, ours)]
+    rivals = [list(map(rounded, values)) for values in references if values is not None]
+    if not (ours and all(values and all(values) for values in rivals)):
         return [measure.title, *shown, "", ""]
-    ratio, ratios = show(medians[1] / medians[0]), [one / other for one, other in zip(ours, theirs, strict=True)]
+    theirs = (max if measure.more_is_better else min)(rivals, key=statistics.median)
+    ours = list(map(rounded, ours))
+    ratio = show(statistics.median(ours) / statistics.median(theirs))
+    ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
     is_worse = float(ratio) < 1 if measure.more_is_better else float(ratio) > 1
     return [measure.title, *shown, f"**{ratio}**" if is_worse else ratio, f"{show(min(ratios))} to {show(max(ratios))}"]
 
@@ -212,7 +226,9 @@ def turns(names: list[str], rounds: int) -> Iterator[str]:
         yield from reversed(names) if number % 2 else names
 
 
-def compare(flags: list[str], measures: tuple[Measure, ...], options: argparse.Namespace, name: str) -> list[Result]:
+def compare(rivals: list[str], flags: list[str], measures: tuple[Measure, ...], options: argparse.Namespace, name: str) -> list[Result]:
+    if "t4" in rivals:
+        flags = [*flags, f"--t4={options.t4 or run(ROOT / 'scripts/install/t4').strip()}"]
     report = drive(options, "compare", f"--rows={name}", f"--rounds={options.rounds}", "--json=-", *flags)
     results = json.loads(report)["rows"][0]["results"]
     for server, result in results.items():
@@ -223,7 +239,10 @@ def compare(flags: list[str], measures: tuple[Measure, ...], options: argparse.N
     def values(measure: Measure, server: str) -> list[float]:
         return [measure.convert(sample[measure.key]) for sample in results[server]["rounds"]]
 
-    return [(measure, values(measure, "etcd"), values(measure, "cairn")) for measure in measures]
+    return [
+        (measure, [values(measure, rival) if rival in results else None for rival in rivals], values(measure, "cairn"))
+        for measure in measures
+    ]
 
 
 def floor(options: argparse.Namespace, name: str) -> list[Result]:
@@ -233,7 +252,7 @@ def floor(options: argparse.Namespace, name: str) -> list[Result]:
     if result["failure"]:
         raise RuntimeError(result["failure"])
     bare, ours = ([CPU.convert(sample[key]) for sample in result["rounds"]] for key in (f"bare_{CPU.key}", CPU.key))
-    return [(CPU, bare, ours)]
+    return [(CPU, [bare], ours)]
 
 
 def overload(options: argparse.Namespace, name: str) -> list[Result]:
@@ -250,7 +269,7 @@ def overload(options: argparse.Namespace, name: str) -> list[Result]:
             return []
         return [float(row[measure.title]) if row[measure.title].isdigit() else measure.limit for row in rows[server]]
 
-    return [(measure, values(measure, "etcd"), values(measure, "cairn")) for measure in (memory, p99)]
+    return [(measure, [values(measure, "etcd")], values(measure, "cairn")) for measure in (memory, p99)]
 
 
 def defragment(options: argparse.Namespace, _: str) -> list[Result]:
@@ -282,4 +301,4 @@ def defragment(options: argparse.Namespace, _: str) -> list[Result]:
     if options.older:
         version = re.findall(r"(?i)cairn\D*(\d+\.\d+\.\d+)", run(options.older, "--version"))[0]
         references[f"Cairn {version}"] = seconds["older", "defrag"]
-    return [(Measure(title), theirs, seconds["cairn", "defrag"]) for title, theirs in references.items()]
+    return [(Measure(title), [theirs], seconds["cairn", "defrag"]) for title, theirs in references.items()]
