@@ -101,6 +101,7 @@ pub(crate) fn join_settings(
     let join_config = JoinConfig {
         name: name.to_owned(),
         addresses: url::strings(&config.join.addresses),
+        // The addresses that were written without a port, if the default port may be wrong for them.
         guessed: url::strings(config.join.guessed(&config.listen_peer_urls, &config.advertise_peer_urls)),
         initial_member_count: config.join.cluster_size,
         token: config.member.cluster_token.clone(),
@@ -194,9 +195,11 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
     }
     let urls = members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect();
     let by_id = server::initial_members(&urls, &token).map_err(|error| error.to_string())?;
+    // `members` has only this member, so this is its own ID.
     let id = by_id.keys().next().copied().unwrap_or_default();
     logging::note(&Note::new(Level::Info, "Bootstrapping cluster using v3 discovery."));
     let joining = discovery::join(service, id, &own, |found| cluster::parse(found).is_ok());
+    // The peer ports respond to probes while this member waits for the others.
     let initial_cluster = wait(server::responding(ports, joining))?.map_err(|error| {
         let message = format!("failed to join discovery cluster ({error})");
         logging::note(

@@ -57,6 +57,7 @@ fn summary() -> String {
     .to_owned();
     let paths = crate::tool::paths(Program::Cairn);
     for (number, group) in ctl::group::ALL.into_iter().enumerate() {
+        // Each path begins with the root, so `path[1]` is a top-level command.
         let mut commands = Vec::from_iter(paths.iter().map(|path| path[1]).filter(|one| one.group == group));
         commands.dedup_by_key(|command| command.name());
         let _ = writeln!(text, "\n{group}:");
@@ -68,6 +69,7 @@ fn summary() -> String {
         for command in commands {
             let mut name = command.name();
             for line in wrap(command.short, WIDTH - 10) {
+                // The name is printed only on the first line of its description.
                 let _ = writeln!(text, "  {:<7} {line}", std::mem::take(&mut name));
             }
         }

@@ -54,6 +54,7 @@ impl<'a> Launcher<'a> {
         server::respond_to_probes(&join, ports).map(drop).map_err(|error| error.to_string())
     }
 
+    /// Waits for the next delay of the backoff.
     async fn pause(&mut self) {
         tokio::time::sleep(self.backoff.next_delay()).await;
     }
@@ -79,6 +80,7 @@ impl server::Launcher for Launcher<'_> {
     }
 
     fn repair(&mut self, member: &mut server::Config) -> Result<StepResult, StartError> {
+        // The cluster to join with empty data, if it has granted the repair.
         let granted = repair::rejoin(member, self.take_ports()).map_err(StartError::Cluster)?;
         self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
         let Some(cluster) = granted else { return Ok(StepResult::RepairBlocked) };
@@ -159,6 +161,7 @@ impl server::Launcher for Launcher<'_> {
             | Step::Join
             | Step::Follow
             | Step::Refuse(_) => {}
+            // The duration of all other steps grows with the data.
             _ => _ = self.extension.get_or_insert_with(systemd::extend_start_timeout),
         }
     }
@@ -168,6 +171,8 @@ impl server::Launcher for Launcher<'_> {
 fn adopt_cluster(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> StepResult {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
+        // A restore or a further check may still replace the new cluster, so the message does not announce
+        // one.
         ClusterState::New if member.backup.is_some() || config.member.cluster_state != state => {
             "found no cluster to join"
         }
@@ -187,6 +192,7 @@ fn adopt_cluster(config: &Config, cluster: Bootstrap, member: &mut server::Confi
     if let Some(urls) = member.duties.initial_cluster.get(&member.duties.name) {
         member.duties.peer_urls.clone_from(urls);
     }
+    // With SRV discovery, the peers' certificates must contain this name instead of their own hosts.
     if let Some(name) = server_name {
         member.peer_tls = member.peer_tls.clone().expecting(name);
     }

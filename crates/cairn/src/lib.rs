@@ -6,7 +6,20 @@
 //! Commands form *trees*, as in Go's cobra library, which etcdctl uses: a command has flags, and subcommands
 //! `below` it. A *family* is a command with subcommands, and a `Call` is a parsed command line. A `Note` is a
 //! log message as a value, which can be created before the log is open. A member's *store* is its database,
-//! the file `member/cairn.redb`.
+//! the file `member/cairn.redb`; the type `backup::Store` is the directory or bucket of the backups instead.
+//! `member.duties` has the settings of the member's *controllers*, its background tasks, and these include
+//! its name and URLs.
+//!
+//! A *replica* copies a cluster's data without being a member, and can be *promoted* to a cluster of its own.
+//! `--join` lists all machines, which then create or join the cluster by themselves. Scheduled backups
+//! consist of *full backups* and of *increments* with the later log entries, which *manifests* list. A
+//! *timeline* is the backups of one Raft log, and a *route* is the backup files that lead to one state. A
+//! `Moment` is a state's index, revision and time.
+//!
+//! The crate `ctl` has the client commands and the parser of all commands. `go_compat` reproduces Go's
+//! formats; `system_words` is Go's text for an I/O error. `tty` wraps the standard streams, and escapes
+//! control characters on a terminal. `ctl::default_signals::suspend` turns off the handlers that exit at
+//! once, after the caller has installed its own.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -60,11 +73,14 @@ use tool::invocation::{Action, Invocation};
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
+    // In Cairn's container image, change to the working directory of etcd's image if the data are there.
     config::image::places::enter_working_dir();
+    // Select a writable directory for temporary files.
     offline::temporary::choose();
     // Keys, values and directories need not be UTF-8.
     let words = Vec::from_iter(std::env::args_os().map(|word| go_compat::text::of(word.as_bytes())));
     let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
+    // etcd's programs print bytes unescaped, even on a terminal.
     if acts_as_etcd(&line, &action) {
         tty::pass_bytes();
     }
@@ -149,6 +165,7 @@ fn log_refusal(notes: &[Note]) {
 
 /// Runs a member until it stops.
 fn run(config: Config) -> ExitCode {
+    // Failpoints exist only in builds for tests.
     if failpoints::ARMED
         && let Err(error) = set_failpoints()
     {

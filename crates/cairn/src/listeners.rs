@@ -38,6 +38,7 @@ impl Ports {
         let limits = open_files::limits(config.member.memory_limit)?;
         let invalid = |error: tls::Error| error.to_string();
         let security = &config.security;
+        // As in etcd, self-signed certificates are stored in this directory.
         let fixtures = config.member.data_dir.join("fixtures");
         let with_certificate = |kind: &str, auto: bool, settings: &Settings, urls: &[Url]| {
             self_signed(kind, auto, settings, urls, &fixtures.join(kind), security.validity)
@@ -54,33 +55,39 @@ impl Ports {
         let peer_tls = Client::new(peer.clone()).map_err(invalid)?;
         let missing_certificate =
             |url: &Url| format!("cannot listen on TLS for {url}: KeyFile and CertFile are not presented");
-        let at_peers = server(&peer, &PEER_PROTOCOLS, &config.listen_peer_urls, missing_certificate)?;
+        let peer_server = server(&peer, &PEER_PROTOCOLS, &config.listen_peer_urls, missing_certificate)?;
         let missing_certificate = |url: &Url| {
             format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             )
         };
         let protocols = if http.is_empty() { &CLIENT_PROTOCOLS[..] } else { &GRPC_PROTOCOLS };
-        let at_clients = server(&client, protocols, &config.listen_client_urls, missing_certificate)?;
-        let at_http = server(&client, &CLIENT_PROTOCOLS, http, missing_certificate)?;
-        let at_metrics = metrics_server(config, &client)?;
+        let client_server = server(&client, protocols, &config.listen_client_urls, missing_certificate)?;
+        let http_server = server(&client, &CLIENT_PROTOCOLS, http, missing_certificate)?;
+        let metrics_tls = metrics_server(config, &client)?;
         let bind_for_clients = |urls: &[Url], server: &Option<Server>| {
             let ports = bind(config, urls, server.as_ref(), &limits.clients)?.into_iter();
             let ports: std::io::Result<Vec<_>> =
+                // Until the member serves, these ports respond with the reason why it is waiting.
                 ports.map(|port| port.with_not_ready_handler(logging::waiting::reason)).collect();
             ports.map_err(|error| format!("cannot listen for clients: {error}"))
         };
         let listeners = Listeners {
-            client: bind_for_clients(&config.listen_client_urls, &at_clients)?,
-            http: bind_for_clients(http, &at_http)?,
-            metrics: bind_for_clients(&config.listen_metrics_urls, &at_metrics)?,
-            peer: bind(config, &config.listen_peer_urls, at_peers.as_ref(), &limits.peers)?,
+            client: bind_for_clients(&config.listen_client_urls, &client_server)?,
+            http: bind_for_clients(http, &http_server)?,
+            metrics: bind_for_clients(&config.listen_metrics_urls, &metrics_tls)?,
+            peer: bind(config, &config.listen_peer_urls, peer_server.as_ref(), &limits.peers)?,
         };
         // Members do not verify each other's self-signed certificates.
-        let at_peers = at_peers.filter(|_| !peer.self_signed);
+        let peer_server = peer_server.filter(|_| !peer.self_signed);
         let client_tls =
-            at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.requires_client_cert());
-        let used = [("client", at_clients), ("client", at_http), ("client", at_metrics), ("peer", at_peers)];
+            client_server.clone().or_else(|| http_server.clone()).filter(|_| client.requires_client_cert());
+        let used = [
+            ("client", client_server),
+            ("client", http_server),
+            ("client", metrics_tls),
+            ("peer", peer_server),
+        ];
         let certificates = used.into_iter().filter_map(|(kind, server)| Some((kind, server?))).collect();
         Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, client_tls, certificates })
     }
@@ -204,6 +211,7 @@ fn bind(
         if urls[..at].iter().any(|earlier| is_same(earlier, url)) {
             continue;
         }
+        // All URLs with this address. One listener serves them, with and without TLS.
         let here = || urls[at..].iter().filter(|other| other.as_str() == url.as_str() || is_same(url, other));
         let acceptor = Acceptor {
             plain: here().any(|url| !url.is_secure()),
@@ -233,6 +241,7 @@ fn listen(config: &Config, url: &Url, acceptor: Acceptor) -> Result<Listener, St
         .flatten()
         .filter_map(Url::socket_addr)
         .any(|other| other.is_ipv6() && !other.ip().is_unspecified() && other.port() == address.port());
+    // `bind_to` binds exactly this address, while `bind` extends the wildcard to IPv6.
     let bind = if has_separate_ipv6 { transport::bind_to } else { transport::bind };
     bind(address, config.socket_reuse_address, config.socket_reuse_port)
         .map(|listener| Listener::tcp(listener, acceptor))

@@ -56,6 +56,7 @@ fn effective_format(options: &Options) -> Format {
     options.format.unwrap_or(if is_terminal { Format::HumanReadable { is_coloured } } else { Format::Json })
 }
 
+/// Opens all outputs of the log.
 fn open(options: &Options, format: Format) -> Result<Vec<Box<dyn Write + Send>>, String> {
     let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
         match output.as_str() {
@@ -213,6 +214,7 @@ impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
+        // Remember the last wait that Cairn's own code has logged, for `/readyz` and systemd.
         if !line::is_foreign(metadata.target()) {
             waiting::observe(event);
         }
@@ -268,6 +270,7 @@ impl Visit for Fields<'_> {
 
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let text = format!("{value:?}");
+        // A `SystemTime` and a list are recognized by their `Debug` output.
         if let Some(at) = line::time_of(&text) {
             return self.0.text(field.name(), &line::timestamp(at));
         }

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use server::{Member, anonymous_bytes};
 
-/// The interval at which [`monitor`] checks the budget.
+/// The interval at which [`monitor`] checks whether the member is short of memory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One block size for each size class of mimalloc's pages, which it keeps in separate regions.
@@ -43,7 +43,7 @@ pub(crate) fn lock() -> Result<(), String> {
     // The process may raise its limit up to the maximum.
     let Rlimit { maximum, .. } = getrlimit(Resource::Memlock);
     let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
-    allow(is_privileged, maximum)?;
+    check_lock_limit(is_privileged, maximum)?;
     let error = match platform::lock_memory() {
         Ok(()) => return Ok(()),
         Err(error) => error,
@@ -68,6 +68,7 @@ pub(crate) fn monitor(member: &Arc<Member>) -> Result<(), String> {
     let check = move || {
         sleep(CHECK_INTERVAL);
         let member = member.upgrade()?;
+        // Whether memory is short, and how many requests were refused for lack of memory so far.
         Some((member.memory().budget().is_short(), member.memory().refused()))
     };
     let run = move || {
@@ -100,6 +101,8 @@ fn return_freed_memory() -> Result<(), Errno> {
 /// Reuses all freed memory for blocks of `size` bytes, and frees the blocks again. The allocator attempts to
 /// return a page only once after it was freed, and the earlier attempt has failed because of the lock.
 fn free_again(size: usize) {
+    // The resident memory of the process, without mapped files. Blocks that reuse freed memory do not
+    // increase it.
     let Some(before) = anonymous_bytes() else { return };
     let mut blocks = Vec::new();
     while blocks.len() * size < before
@@ -117,12 +120,13 @@ fn untouched(size: usize) -> Vec<u8> {
 /// True if the capabilities of this process are limited to a user namespace, as in a rootless container.
 /// `RLIMIT_MEMLOCK` then applies despite `CAP_IPC_LOCK`.
 fn is_in_user_namespace() -> bool {
+    // The map of the initial namespace, in which all user IDs map to themselves.
     const WHOLE: [&str; 3] = ["0", "0", "4294967295"];
     std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.split_whitespace().eq(WHOLE))
 }
 
 /// Checks that the process may lock any amount of memory. `limit` is in bytes.
-fn allow(is_privileged: bool, limit: Option<u64>) -> Result<(), String> {
+fn check_lock_limit(is_privileged: bool, limit: Option<u64>) -> Result<(), String> {
     match limit {
         Some(bytes) if !is_privileged => Err(format!(
             "cannot lock memory (--memory-mlock): RLIMIT_MEMLOCK is {bytes} bytes, and allocations beyond \
@@ -141,10 +145,10 @@ mod tests {
 
     #[test]
     fn the_limit_of_locked_memory_applies_without_privileges() {
-        allow(true, Some(65_536)).unwrap();
-        allow(true, None).unwrap();
-        allow(false, None).unwrap();
-        let message = allow(false, Some(65_536)).unwrap_err();
+        check_lock_limit(true, Some(65_536)).unwrap();
+        check_lock_limit(true, None).unwrap();
+        check_lock_limit(false, None).unwrap();
+        let message = check_lock_limit(false, Some(65_536)).unwrap_err();
         assert!(message.contains("RLIMIT_MEMLOCK is 65536 bytes"), "{message}");
     }
 }

@@ -38,6 +38,7 @@ pub(crate) fn machine(memory: MemoryLimit) -> Machine {
 /// The limit is too low to serve clients.
 pub(crate) fn limits(memory: MemoryLimit) -> Result<Limits, String> {
     let clients = ConnectionLimit::new(for_clients(machine(memory))?);
+    // Peers share the clients' limit, and have a reserve in addition.
     Ok(Limits { peers: clients.with_reserved(FOR_PEERS), clients })
 }
 

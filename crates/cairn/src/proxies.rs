@@ -42,7 +42,9 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
     }
     let to_message = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);
+    // The number of threads that serve requests on this machine.
     let threads = machine.shards();
+    // A proxy with shards starts its own threads, so this runtime needs only one.
     let mut builder =
         if proxy.has_shards() { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     let runtime = builder.worker_threads(threads).enable_all().build().map_err(to_message)?;

@@ -49,6 +49,7 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
 pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<InitialCluster>, String> {
     let mut listeners = ports.listeners;
     let peer = std::mem::take(&mut listeners.peer);
+    // The metrics ports stay open for liveness probes.
     let _for_probes = std::mem::take(&mut listeners.metrics);
     drop(listeners);
     wait(server::rejoin(member, peer))?.map_err(|error| error.to_string())
@@ -57,6 +58,7 @@ pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<Ini
 /// Replaces this process with a new one that has the same arguments and the same PID. No damaged state in
 /// memory survives, and no service manager has to restart the process.
 pub(crate) fn restart_process() -> ExitCode {
+    // Flush the log, since `exec` runs no destructors.
     drop(logging::Finish);
     let error = match restart_command() {
         Ok(mut command) => command.exec(),

@@ -71,6 +71,7 @@ enum NotStarted {
 
 impl NotStarted {
     fn after(member: &server::Config, error: &StartError) -> Self {
+        // `repair_after` returns whether `--auto-repair` applies to this error.
         if server::repair_after(member, error) { Self::Damaged } else { Self::Failed(error.to_string()) }
     }
 }
@@ -91,8 +92,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
     member.certificates = ports.certificates.clone();
-    // An unsafe key prevents only a first start. A member with data starts and reports the key, since its
-    // cluster may need its vote.
+    // An unsafe private key, which its own signatures can reveal, prevents only a first start. A member with
+    // data starts and reports the key, since its cluster may need its vote.
     if let Some(why) = server::unsafe_keys(&member).pop_first().filter(|_| config.is_vacant) {
         return Err(why.into());
     }
@@ -211,6 +212,7 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
             ..member.duties
         },
         auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,
+        // The number of threads that serve clients.
         shards: crate::open_files::machine(member.memory_limit).shards(),
         peer_ports: config.listen_peer_urls.iter().map(|url| url.port).collect(),
         peer_tls: ports.peer_tls.clone(),
@@ -269,8 +271,11 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         let name = tokio::select! {
             failure = handle.failed() => return Some(failure.to_string()),
             () = removed => {
+                // A removal is a clean exit, unless the member was removed for its own repair. That counts as
+                // a failure, which restarts the process.
                 return member.awaits_repair().then(|| "the member was removed from the cluster".to_owned());
             }
+            // The role has changed between member and replica, which needs a new process.
             () = member.replication.needs_restart() => {
                 restarts = true;
                 return None;
@@ -289,6 +294,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
             true => tracing::warn!(error, "restarting the member for an automatic repair of its data"),
             false => tracing::error!(error, "the member is exiting because of an error"),
         }
+        // Leave the member's threads running instead of stopping them in order.
         handle.detach();
         return if repairs { repair::restart_process() } else { ExitCode::FAILURE };
     }
@@ -304,6 +310,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         }
         let _ = done.send(());
     });
+    // A member with backups gets extra time to upload its last writes.
     let for_backups = config.member.backup.as_ref().map_or(Duration::ZERO, |_| server::LAST_UPLOAD);
     match stopping {
         Ok(_) if ended.recv_timeout(STOP_TIMEOUT + for_backups).is_ok() => {

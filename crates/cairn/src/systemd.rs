@@ -56,13 +56,14 @@ pub(crate) fn ready() {
 /// Extends the start timeout of the service manager until the returned sender is dropped.
 pub(crate) fn extend_start_timeout() -> Sender<Infallible> {
     const INTERVAL: Duration = Duration::from_secs(20);
-    let (living, ended) = channel();
+    // Nothing is ever sent. The thread exits when the sender is dropped.
+    let (keep_extending, ended) = channel();
     std::thread::spawn(move || {
         while notify("EXTEND_TIMEOUT_USEC=60000000").unwrap_or(false)
             && ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
         {}
     });
-    living
+    keep_extending
 }
 
 /// Reports that the member is stopping.

@@ -32,6 +32,7 @@ use line::{meant, unknown_word};
 
 /// Runs a command of a tree. Returns what is left to print.
 pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String, Failure> {
+    // This tree has `snapshot status` and `snapshot restore` under the name `etcdctl`, as in etcd 3.5.
     if std::ptr::eq(root, &*ETCDCTL_FILES) {
         let call = ctl::parse(root, line)?;
         eprintln!("Deprecated: Use `etcdutl {}` instead.", call.full_name());
@@ -54,6 +55,7 @@ pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
     let is_etcd = line.program == Program::Etcd;
     let line = line.arguments();
     let Some(word) = unknown_word(line) else { return as_server() };
+    // The command to suggest. Under the name `etcd`, the binary has only Cairn's own commands.
     let meant = meant(if is_etcd { &OWN } else { &CAIRN }, word);
     let is_command = meant.is_some() || word == line[0] && word.starts_with(char::is_alphabetic);
     if is_command && !is_etcd {

@@ -19,7 +19,7 @@ use std::time::Duration;
 const VERSION: &[u8] = b"cairn-raft 1\n";
 
 /// The most messages that may wait for one member. Further ones are dropped, and Raft resends what it needs.
-const WAITING: usize = 1000;
+const MAX_QUEUED: usize = 1000;
 
 /// The time limit for a connection and its hello, and for each write.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The most incoming connections at a time, from members or from any other process.
-const CONNECTIONS: usize = 1000;
+const MAX_CONNECTIONS: usize = 1000;
 
 /// Sends messages to other members, and receives theirs.
 pub struct Network {
@@ -185,7 +185,7 @@ impl Shared {
         if id == self.id || links.get(&id).is_some_and(|link| link.address == address) {
             return;
         }
-        let (messages, waiting) = sync_channel(WAITING);
+        let (messages, waiting) = sync_channel(MAX_QUEUED);
         links.insert(id, Link { address: address.to_owned(), messages });
         let shared = Arc::clone(self);
         let address = address.to_owned();
@@ -209,7 +209,7 @@ impl Shared {
             }
             let sent = connection.as_mut().is_some_and(|stream| {
                 // The messages that are already queued are sent with the same flush.
-                let more = waiting.try_iter().take(WAITING);
+                let more = waiting.try_iter().take(MAX_QUEUED);
                 std::iter::once(message).chain(more).try_for_each(|message| write(stream, &message)).is_ok()
                     && stream.flush().is_ok()
             });
@@ -242,10 +242,12 @@ impl Shared {
     }
 
     fn accept(self: &Arc<Self>, listener: &TcpListener) {
+        // Each connection's thread holds a clone, so the reference count is the number of connections plus
+        // one.
         let open = Arc::new(());
         for stream in listener.incoming() {
             // At the limit of connections or of file descriptors, wait for other connections to close.
-            let (Ok(stream), true) = (stream, Arc::strong_count(&open) <= CONNECTIONS) else {
+            let (Ok(stream), true) = (stream, Arc::strong_count(&open) <= MAX_CONNECTIONS) else {
                 thread::sleep(PAUSE);
                 continue;
             };
@@ -263,7 +265,7 @@ impl Shared {
         stream.set_read_timeout(Some(TIMEOUT))?;
         let mut version = [0; VERSION.len()];
         stream.read_exact(&mut version)?;
-        let [cluster, from, to] = [number(&mut stream)?, number(&mut stream)?, number(&mut stream)?];
+        let [cluster, from, to] = [read_u64(&mut stream)?, read_u64(&mut stream)?, read_u64(&mut stream)?];
         if version != VERSION {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -297,7 +299,7 @@ fn write(stream: &mut impl Write, message: &Message) -> io::Result<()> {
     stream.write_all(&bytes)
 }
 
-fn number(stream: &mut impl Read) -> io::Result<u64> {
+fn read_u64(stream: &mut impl Read) -> io::Result<u64> {
     let mut bytes = [0; 8];
     stream.read_exact(&mut bytes)?;
     Ok(u64::from_be_bytes(bytes))

@@ -64,6 +64,7 @@ pub fn force_new_cluster(me: NodeId, context: &Arc<[u8]>, restored: &mut Restore
     let term = hard_state.term.max(entries.last().map_or(snapshot.term, |entry| entry.term));
     let mut index = commit;
     let mut appended = Vec::new();
+    // An empty change leaves the joint configuration, which must come before any other change.
     if conf_state.is_joint() {
         index = index.next();
         let kind = EntryKind::ConfChangeV2;

@@ -19,9 +19,9 @@ pub struct Config {
     /// CheckQuorum: a leader without responses from a quorum for an election timeout steps down, and a member
     /// that has had contact to a leader within one refuses to vote (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
-    /// A member without any entry is sent a snapshot, even if the leader has the whole log. Such a member
-    /// joins an existing cluster, since the members that bootstrap one have the first entries from the start;
-    /// and those entries may be of an older version that it cannot apply.
+    /// If set, a member without any entry is sent a snapshot, even if the leader has the whole log. Such a
+    /// member is joining an existing cluster, since initial members begin with the first entries. The old
+    /// entries may have a format that the joining member cannot apply.
     pub snapshot_for_joiners: bool,
     /// Every member starts with the first configuration in [`crate::Restored`], at index 0, and no entry
     /// contains it. For tests and simulations. Without this, a start with voters at index 0 is refused, since

@@ -45,7 +45,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// True unless one of two runs of a term can be a prefix of the other.
+    /// True if two runs of the same term cannot come from one log, because neither is a prefix of the other.
     fn contradicts(&self, other: &Run) -> bool {
         self.first != other.first
             || match (self.digest, other.digest) {
@@ -104,6 +104,7 @@ impl History {
             return;
         }
         self.runs.retain(|run| run.first < from);
+        // If the term's first entry with data is removed, only empty entries remain, and the digest is reset.
         if let Some(run) = self.runs.back_mut().filter(|run| run.first.0 + run.empty >= from.0) {
             (run.empty, run.digest) = (from.0 - run.first.0, 0);
         }
@@ -123,8 +124,11 @@ impl History {
     pub(crate) fn contradicts(&self, terms: &Terms, commit: Index) -> bool {
         let Some(oldest) = self.runs.front() else { return false };
         terms.runs.iter().any(|theirs| {
+            // The oldest run may have begun before its recorded index, so it conflicts only if the leader's
+            // run begins even later.
             let had_two_leaders = theirs.term == oldest.term && oldest.first < theirs.first
                 || self.runs.iter().skip(1).any(|own| own.term == theirs.term && own.contradicts(theirs));
+            // Whether this log has another term at the index where the leader's run begins.
             let has_other_term = match self.runs.iter().rfind(|own| own.first <= theirs.first) {
                 Some(own) => own.term != theirs.term,
                 // Terms never fall along a log.

@@ -99,7 +99,11 @@
 //! # Reading the source
 //!
 //! A section number such as §5.3 refers to the Raft paper, and "thesis" to Diego Ongaro's dissertation.
-//! `planted::is` enables a deliberate bug, in test builds only.
+//! `planted::is` enables a deliberate bug, in test builds only. An index is *stable* if the log is durable up
+//! to it on this member. An *announcement* is a heartbeat with the leader's stable index, which lets a
+//! follower commit by itself (`shortcuts.rs`). A member is *recovering* while it lacks entries that it has
+//! acknowledged, and it *disputes* a leader whose log conflicts with its committed entries (`recovery.rs`).
+//! The flag `dirty` means that [`Raft::ready`] may have something to return.
 
 mod bootstrap;
 pub mod codec;

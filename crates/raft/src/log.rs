@@ -74,7 +74,7 @@ impl Writes {
         self.durable
     }
 
-    /// The last write under way that must be synced.
+    /// The ID of the last pending write that needs a sync.
     pub(crate) fn last_synced(&self) -> Option<PersistId> {
         self.pending.iter().rfind(|write| write.must_sync).map(|write| write.id)
     }
@@ -111,7 +111,7 @@ pub(crate) struct Log {
     /// Bytes that the state machine has received and not applied, by the last entry of each batch.
     handed_bytes: VecDeque<(Index, usize)>,
     handed_total: usize,
-    /// Set by [`crate::Raft::compare_logs`].
+    /// A summary of the recent terms, to detect diverged logs. Set by [`crate::Raft::compare_logs`].
     history: Option<History>,
 }
 
@@ -181,7 +181,8 @@ impl Log {
         self.writes.durable = HardState::default();
     }
 
-    /// Hands out a snapshot with which this log begins, for a state machine that starts empty.
+    /// Makes [`Log::take_install`] return the snapshot with which this log begins, for a state machine that
+    /// starts empty.
     pub(crate) fn install_again(&mut self, snapshot: Snapshot) {
         assert_eq!(
             (snapshot.meta.index, snapshot.meta.term),
@@ -366,8 +367,8 @@ impl Log {
         true
     }
 
-    /// The last index up to `index` whose term is not above `term`, with its term if known. No entry between
-    /// can match a log that has `term` at `index`.
+    /// The last index up to `index` whose term is not above `term`, with its term if known. The entries after
+    /// the result, up to `index`, cannot match a log that has `term` at `index`.
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> (Index, Option<Term>) {
         let mut index = index;
         while let Some(own) = self.term(index) {
@@ -418,12 +419,13 @@ impl Log {
         self.conf_changes.len() > 1 && self.conf_changes.back().is_some_and(|last| self.matches(*last, term))
     }
 
-    /// Returns the next write, with all that is new since the last one. With `must`, a new commit index is
-    /// written even if nothing else is new.
-    pub(crate) fn write(&mut self, hard_state: HardState, must: bool) -> Option<Persist> {
+    /// Returns the next write, with all that is new since the last one. With `must_write_commit`, a new
+    /// commit index is written even if nothing else is new.
+    pub(crate) fn write(&mut self, hard_state: HardState, must_write_commit: bool) -> Option<Persist> {
         let issued = self.writes.pending.back().map_or(self.writes.durable, |write| write.hard_state);
         assert!(hard_state.may_follow(&issued), "{hard_state:?} is written after {issued:?}");
-        let promise = (issued.term, issued.vote) != (hard_state.term, hard_state.vote);
+        // A new term or vote must be synced before the messages that depend on it are sent.
+        let has_new_vote_or_term = (issued.term, issued.vote) != (hard_state.term, hard_state.vote);
         let entries = match self.writes.issued < self.last() {
             true => self.bounded(self.writes.issued.next(), self.last(), usize::MAX),
             false => Vec::new(),
@@ -434,10 +436,10 @@ impl Log {
             }
             _ => None,
         };
-        let must_sync = promise || !entries.is_empty() || snapshot.is_some();
+        let must_sync = has_new_vote_or_term || !entries.is_empty() || snapshot.is_some();
         // The commit index alone is only a hint for the next start. It is written with the next entries, or
         // at the next tick.
-        let wanted = must_sync || must && hard_state != issued;
+        let wanted = must_sync || must_write_commit && hard_state != issued;
         if !wanted {
             return None;
         }

@@ -55,7 +55,7 @@ impl Raft {
         for entry in committed {
             if entry.is_conf_change() {
                 // A change that cannot be decoded, or is invalid, has no effect on any member.
-                let change = ConfChangeV2::decode(entry.kind, &entry.data).unwrap_or_else(|_| nothing());
+                let change = ConfChangeV2::decode(entry.kind, &entry.data).unwrap_or_else(|_| no_op_change());
                 let _ = self.apply_conf_change(&change);
             } else if !entry.data.is_empty() {
                 machine(&entry);
@@ -86,7 +86,9 @@ impl Raft {
     /// [`Raft::apply_conf_change`].
     pub fn applied(&mut self, index: Index) {
         let changes = self.state.log.conf_changes_to(index);
-        let forgotten = match self.state.started {
+        // Whether the caller has skipped `apply_conf_change`. A member that `Raft::start` created must pass
+        // on every change.
+        let has_skipped_change = match self.state.started {
             true => changes > self.state.changes_given,
             // A state machine may refuse a change, but not those that name the first members.
             false => {
@@ -94,7 +96,7 @@ impl Raft {
             }
         };
         assert!(
-            !forgotten,
+            !has_skipped_change,
             "entries up to {index} are said to be applied, but a configuration change among them was not given to \
              `apply_conf_change`; `Raft::apply` does both"
         );
@@ -102,8 +104,10 @@ impl Raft {
         self.state.log.applied_to(index);
         self.state.dirty = true;
         if let Role::Leader(leader) = &mut self.role {
+            // A joint configuration with automatic leave is left as soon as it is applied.
             leader.leave_joint(&mut self.state);
         }
+        // Starts a campaign that was waiting until the configuration changes were applied.
         if let Some(deferred) = self.state.deferred
             && !self.state.log.has_unapplied_conf_change()
         {
@@ -132,6 +136,6 @@ impl Raft {
 }
 
 /// A configuration change without effect.
-fn nothing() -> ConfChangeV2 {
+fn no_op_change() -> ConfChangeV2 {
     Change { kind: ChangeKind::UpdateNode, node: NodeId(0) }.into()
 }

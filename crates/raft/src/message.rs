@@ -66,7 +66,8 @@ pub enum Body {
     Heartbeat {
         /// The commit index, as far as the receiver is known to have the entries.
         commit: Index,
-        /// The number of a read round, an announcement ([`Body::announced`]), or empty.
+        /// The number of a read round, the index up to which the leader has synced its log
+        /// ([`Body::announced`]), or empty.
         context: Context,
     },
     /// `MsgHeartbeatResp`: the receiver still follows the leader in this term.

@@ -24,9 +24,11 @@ use std::collections::VecDeque;
 pub(crate) enum Flow {
     /// One append at a time: a response or a heartbeat's response allows the next.
     Probe {
+        /// True while the next append must wait for a response.
         waiting: bool,
         /// An append at this position was sent, and may still be on its way.
         sent: bool,
+        /// Set after a rejection that reported the follower's term.
         search: Option<Search>,
     },
     /// Without waiting for responses, as much as the window holds.
@@ -39,7 +41,7 @@ pub(crate) enum Flow {
     Snapshot {
         /// The snapshot's index; `None` while it is being made.
         sent: Option<Index>,
-        /// Ticks since the last step was taken.
+        /// Ticks since the snapshot was requested, or since it was sent.
         ticks: u64,
     },
 }
@@ -52,6 +54,7 @@ pub(crate) struct Search {
     term: Term,
     /// The lower bound: this entry's term is at most `term`, or the disk has dropped the entry.
     low: Index,
+    /// How many entries the next read goes back.
     step: u64,
 }
 
@@ -103,15 +106,18 @@ pub(crate) struct Progress {
     pub(crate) snapshot: Index,
     /// The commit index last sent.
     pub(crate) commit_sent: Index,
+    /// The stable index that was announced to this member, up to which it may commit by itself.
     pub(crate) announced: Announced,
     /// True if the member has responded since the last check of the quorum.
     pub(crate) active: bool,
     /// Ticks since the member's last response.
     pub(crate) silent: u64,
+    /// The time that entries need to become durable on this member.
     pub(crate) latency: Latency,
     /// The newest read round in a response.
     pub(crate) round: u64,
-    /// The version of the leader's [`crate::History`] that the member has echoed last.
+    /// The version of the leader's summary of terms ([`crate::History`]) that the member has echoed last.
+    /// Heartbeats carry the summary until this is current.
     pub(crate) compared: u64,
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
@@ -207,7 +213,8 @@ impl Progress {
     pub(crate) fn narrow(&mut self, term: Option<Term>) -> bool {
         let index = self.next_read();
         if let Flow::Probe { search: Some(search), .. } = &mut self.flow {
-            // Planted: probe-entry-by-entry.
+            // Planted: probe-entry-by-entry. The term there is still too high to match, so the search goes
+            // further back. Otherwise this is a new lower bound.
             if index > search.low && term > Some(search.term) && !crate::planted::is("probe-entry-by-entry") {
                 (self.next, search.step) = (index, search.step.saturating_mul(2).max(1));
             } else {

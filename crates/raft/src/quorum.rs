@@ -33,13 +33,13 @@ pub fn reached(voters: &[NodeId], by: impl Fn(NodeId) -> u64) -> u64 {
             for (value, voter) in values.iter_mut().zip(voters) {
                 *value = by(*voter);
             }
-            nth_largest(&mut values[..n])
+            majority_value(&mut values[..n])
         }
-        _ => nth_largest(&mut voters.iter().map(|voter| by(*voter)).collect::<Vec<_>>()),
+        _ => majority_value(&mut voters.iter().map(|voter| by(*voter)).collect::<Vec<_>>()),
     }
 }
 
-fn nth_largest(values: &mut [u64]) -> u64 {
+fn majority_value(values: &mut [u64]) -> u64 {
     values.sort_unstable();
     values[values.len() - majority(values.len())]
 }

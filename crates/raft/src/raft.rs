@@ -45,8 +45,8 @@ impl Raft {
         if applied == Index(0) && !config.static_bootstrap && snapshot.conf_state != ConfState::default() {
             return Err(Error::VotersAtZero);
         }
-        // Such a member would never take part in an election. The first entries of a log name the first
-        // voters.
+        // A member that has applied entries and knows no voters would never take part in an election. The
+        // first entries of every log name voters, so this configuration is wrong.
         if applied > Index(0) && !config.static_bootstrap && snapshot.conf_state.voters.is_empty() {
             return Err(Error::Membership(MembershipError::NoVoters));
         }
@@ -63,8 +63,9 @@ impl Raft {
         }
         let membership = snapshot.conf_state.normalized()?;
         let mut rng = Rng::new(config.seed ^ config.id.0.rotate_left(32));
-        // The incarnation must differ from the previous process's. Even with the same seed, that process has
-        // usually changed one of these numbers.
+        // The incarnation is a random number that distinguishes this process's forwarded reads from those of
+        // the previous process. The state on disk is mixed in, so that it usually differs even if the seed is
+        // the same.
         let place = [hard_state.term.0, hard_state.commit.0, last.0, last_term.0, applied.0];
         let incarnation = place.iter().fold(rng.next(), |sum, number| Rng::new(sum ^ number).next());
         let keep = CatchUp { entries: config.limits.catch_up_entries, bytes: config.limits.catch_up_bytes };
@@ -115,6 +116,7 @@ impl Raft {
             self.state.write_commit = true;
             self.state.dirty = true;
         }
+        // A campaign that waits for a configuration change to be applied is abandoned after a while.
         if let Some(deferred) = &mut self.state.deferred {
             deferred.ticks = deferred.ticks.saturating_sub(1);
             if deferred.ticks == 0 {
@@ -122,6 +124,7 @@ impl Raft {
             }
         }
         self.role.tick_recovery(&mut self.state);
+        // Ages the backoff between this member's attempts to transfer its leadership.
         self.state.offers.tick(self.state.config.election_ticks);
         let Role::Leader(leader) = &mut self.role else { return self.role.tick_election(&mut self.state) };
         if !leader.tick(&mut self.state) {
@@ -150,11 +153,13 @@ impl Raft {
         if let Body::ReadIndex { context } = message.body {
             return self.role.step_read_index(&mut self.state, message.from, context);
         }
-        let to_lead = message.body == Body::TransferLeader;
-        if message.term == Term(0) || message.from == self.state.config.id && !to_lead {
+        // In a transfer request, `from` names the member that is to lead, which may be this one.
+        let is_transfer_request = message.body == Body::TransferLeader;
+        if message.term == Term(0) || message.from == self.state.config.id && !is_transfer_request {
             return;
         }
         self.state.dirty = true;
+        // Messages of a leader whose log conflicts with committed entries are handled separately.
         if self.role.step_disputed(&mut self.state, &message) {
             return;
         }
@@ -234,10 +239,11 @@ impl Raft {
             }
             Role::Follower(Follower { leader: Some(leader), .. }) => {
                 let leader = *leader;
-                let (free, bound) =
+                // A proposal that is bound to a term is never forwarded, and none is if forwarding is off.
+                let (forwardable, local_only) =
                     proposals.into_iter().partition(|p| p.only_in.is_none() && self.state.forwards);
-                self.state.send_to_leader(leader, free);
-                self.state.drop_proposals(bound, DropReason::OtherTerm);
+                self.state.send_to_leader(leader, forwardable);
+                self.state.drop_proposals(local_only, DropReason::OtherTerm);
             }
             _ => self.state.drop_proposals(proposals, DropReason::NoLeader),
         }
@@ -283,9 +289,9 @@ impl Raft {
         }
     }
 
-    /// Sets for how many ticks a follower accepts the leader's response to a read, which is an election
-    /// timeout at first. A caller that repeats its reads by itself sets the deadline of its clients, so that
-    /// a slow response still counts.
+    /// Sets for how many ticks a follower waits for the leader's response to a read. The default is an
+    /// election timeout. A caller that retries reads by itself should pass its clients' timeout, so that a
+    /// slow response still counts.
     pub fn set_read_timeout(&mut self, ticks: u64) {
         self.state.read_ticks = ticks;
     }
@@ -323,9 +329,11 @@ impl Raft {
             return;
         }
         self.state.dirty = true;
+        // The witness is the observer of the simulator in `crate::testing`.
         if let Some(witness) = &mut self.state.witness {
             witness.persisted(id, &self.state.log);
         }
+        // Releases the votes and acknowledgements that have waited for these writes.
         while self.state.held.front().is_some_and(|(write, _)| *write <= id) {
             self.state.out.messages.extend(self.state.held.pop_front().map(|(_, message)| message));
         }

@@ -86,9 +86,9 @@ impl ReadQueue {
 
     /// Completes the rounds up to `number`, which a quorum has confirmed. A round's index may be above
     /// `commit`, since followers can commit announced entries by themselves (`shortcuts.rs`). Such a round
-    /// waits until `commit` covers its index, unless `none_was_ahead` shows that no follower had committed
-    /// more at its start. With an uncommitted index, a reader could wait for an entry that the next leader
-    /// lacks.
+    /// waits until `commit` reaches its index, because a reader with an uncommitted index could wait for an
+    /// entry that the next leader lacks. The round need not wait if `none_was_ahead` returns true for its
+    /// number: no follower had committed beyond `commit` when it began, so `commit` is its read index.
     pub(crate) fn confirm(
         &mut self,
         number: u64,

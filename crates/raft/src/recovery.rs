@@ -37,7 +37,8 @@ use crate::role::{Leader, Role};
 use crate::state::State;
 use crate::types::{ConfState, Entry, Index, NodeId, Term};
 
-/// The number of confirmed requests after which the leader is assumed not to understand them.
+/// After this many recovery requests that the leader has confirmed without sending the entries again, it is
+/// assumed to be an etcd member.
 const MAX_ATTEMPTS: u32 = 10;
 
 /// The election timeouts for which a disputed leader gets no vote. By then its disk may have been replaced.
@@ -182,7 +183,8 @@ impl Role {
         let Some(dispute) = state.disputes.get_mut(&message.from) else { return false };
         match &message.body {
             Body::Vote(_) | Body::PreVote(_) => dispute.ticks_left > 0,
-            // The response to an earlier term makes the sender step down.
+            // A later term is compared anew. A message of an earlier term gets the usual response, which
+            // makes its sender step down.
             _ if message.term > dispute.term || message.term < state.term => false,
             Body::ReadIndexResponse { context, .. }
                 if ReadContext::decode(context) == ReadContext::Recovery(dispute.request) =>
@@ -212,6 +214,8 @@ impl Role {
             return true;
         }
         let Some(Recovering { step, attempts, .. }) = &mut state.recovering else { return false };
+        // After step 1, messages are processed as usual, except that a vote request is ignored unless the
+        // candidate's log is as new as all reported ones.
         let Step::Confirm(request) = *step else {
             let (Body::Vote(asked) | Body::PreVote(asked)) = &message.body else { return false };
             return !matches!(step, Step::Reach(end) if (asked.last_term, asked.last_index) >= *end);
@@ -226,6 +230,7 @@ impl Role {
             {
                 *step = Step::CatchUp(*index);
                 *attempts = attempts.saturating_add(1);
+                // No single message may raise the term by more than `TERM_LEAP`.
                 self.become_follower(state, message.term.min(Term(state.term.0 + TERM_LEAP)), None);
             }
             _ => {}
@@ -248,6 +253,7 @@ impl Role {
         }
         let complete = state.log.commit().min(state.log.stable());
         let has_leader = self.leader(state).is_some();
+        // The end of the durable log counts only once the current term is durable too.
         let own_end = state.durable_end().filter(|_| state.log.writes.durable().term == state.term);
         state.recovering.take_if(|recovering| match recovering.step {
             Step::CatchUp(index) => index <= complete && has_leader,
@@ -262,7 +268,8 @@ impl Role {
         let Some(Recovering { step, reports, .. }) = &mut state.recovering else { return };
         let Step::Confirm(request) = *step else { return };
         let ConfState { voters, voters_outgoing, .. } = &state.membership;
-        // A member that has just joined knows no voters yet.
+        // The voters must be known and settled. A member that has just joined knows none, and an unapplied
+        // configuration change may replace them.
         if voters.is_empty() || state.log.conf_changes_to(state.log.last()) > 0 {
             return;
         }
@@ -288,6 +295,8 @@ impl Role {
         voters: [Vec<NodeId>; 2],
         request: u64,
     ) {
+        // This member reports only while it has no leader, so that its log cannot grow, and only if both
+        // agree on the voters.
         if self.leader(state).is_none()
             && from != state.config.id
             && voters == queried_voters(&state.membership)
@@ -379,6 +388,7 @@ impl State {
         }
     }
 
+    /// A request number that no earlier process of this member is likely to have used.
     fn new_recovery_request(&mut self) -> u64 {
         self.last_forwarded += 1;
         self.incarnation.wrapping_add(self.last_forwarded)

@@ -76,7 +76,7 @@ impl Role {
             return Some(Refusal::UnknownSender);
         }
         if let Body::Append { prev_index, prev_term, entries, .. } = body
-            && !follow(*prev_index, *prev_term, entries, *term)
+            && !are_consecutive(*prev_index, *prev_term, entries, *term)
         {
             return Some(Refusal::Entries);
         }
@@ -102,6 +102,7 @@ impl Role {
                 let is_ahead = matches!(self, Role::Leader(_)) && *index > state.log.last();
                 is_ahead.then_some(Refusal::NeverSent)
             }
+            // A response must not echo a read round that this leader has not started.
             Body::HeartbeatResponse { context } if *term == state.term => {
                 let Role::Leader(leader) = self else { return None };
                 let HeartbeatContext::Round { number, .. } = HeartbeatContext::decode(context) else {
@@ -123,8 +124,8 @@ impl Role {
     }
 }
 
-/// All indexes and terms in a message, except for its own term and those of its entries, which follow from
-/// the first.
+/// All indexes and terms in a message, except for its own term and those of its entries. The entries are
+/// checked against `prev_index` and the message's term instead.
 fn numbers(body: &Body) -> impl Iterator<Item = u64> {
     let (indexes, terms) = match body {
         Body::Append { prev_index, prev_term, commit, .. } => ([*prev_index, *commit], *prev_term),
@@ -147,7 +148,7 @@ fn numbers(body: &Body) -> impl Iterator<Item = u64> {
 }
 
 /// True if the entries have no gaps, and their terms neither fall nor exceed the leader's.
-fn follow(prev_index: Index, prev_term: Term, entries: &[Entry], term: Term) -> bool {
+fn are_consecutive(prev_index: Index, prev_term: Term, entries: &[Entry], term: Term) -> bool {
     let mut before = (prev_index, prev_term);
     let ordered = entries.iter().all(|entry| {
         let follows = entry.index == before.0.next() && entry.term >= before.1;

@@ -19,10 +19,10 @@ use crate::state::State;
 use crate::types::{Index, NodeId, Term};
 
 impl Raft {
-    /// Lets a follower that forms a quorum with the leader read and commit in one round trip. It is off at
-    /// first, and takes effect between members that have both switched it on. A follower may then apply an
-    /// entry before the leader knows that it is committed. A leader learns by a follower's next read that it
-    /// has switched it on later, or has recovered.
+    /// Lets a follower that forms a quorum with the leader read and commit in one round trip. It is off by
+    /// default, and takes effect between members that have both enabled it. A follower may then apply an
+    /// entry before the leader knows that it is committed. A leader stops announcing to a follower that has
+    /// it disabled or is recovering, and resumes when that follower next forwards a read with a confirmation.
     pub fn use_quorum_shortcuts(&mut self, on: bool) {
         self.state.shortcuts = on;
     }
@@ -50,9 +50,9 @@ impl Body {
 pub(crate) struct Announced {
     /// The index in the last announcement to this follower.
     pub(crate) index: Index,
-    /// True if the follower has echoed an announcement, which shows that it ignores them, until it confirms a
-    /// read. Such a follower reports nothing, so each announcement to it would make read rounds wait for the
-    /// commit.
+    /// Set when the follower echoes an announcement, which shows that it ignores them, and cleared when it
+    /// sends a read with a confirmation. Such a follower does not report how far it has synced, so each
+    /// announcement to it would make read rounds wait for the commit.
     pub(crate) is_ignored: bool,
     /// A read round, and how far the follower had synced when it responded to that.
     pub(crate) synced: (u64, Index),
@@ -78,7 +78,8 @@ impl State {
             || planted::is("any-pair-is-quorum")
     }
 
-    /// True if this follower counts itself. One that has lost entries may also have forgotten a later term.
+    /// True if this follower may count itself towards a quorum with its leader. A recovering one may not,
+    /// since it may also have forgotten a later term.
     pub(crate) fn counts_itself(&self) -> bool {
         self.shortcuts && self.recovering.is_none()
     }

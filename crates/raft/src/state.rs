@@ -28,8 +28,8 @@ pub(crate) struct State {
     pub(crate) election_timeout: u64,
     /// Extends the election timeout on slow disks.
     pub(crate) vote_delay: VoteDelay,
-    /// Ticks between two pre-votes after the leader's process has ended, until all members may know that;
-    /// else zero.
+    /// The ticks between two pre-votes after the leader's process has exited, when other members may not know
+    /// that yet and so do not respond. Zero at all other times.
     pub(crate) prevote_retry: u64,
     /// Set while this member lacks entries that it has acknowledged.
     pub(crate) recovering: Option<Recovering>,
@@ -50,12 +50,13 @@ pub(crate) struct State {
     pub(crate) preferred: Vec<NodeId>,
     /// True while this member avoids the leadership: see [`crate::Raft::decline_leadership`].
     pub(crate) declines: bool,
+    /// The transfers of leadership that this member has started by itself, to back off repeated ones.
     pub(crate) offers: Offers,
     /// False if a follower drops proposals instead of forwarding them.
     pub(crate) forwards: bool,
-    /// See [`crate::Raft::use_quorum_shortcuts`].
+    /// Whether [`crate::Raft::use_quorum_shortcuts`] is enabled.
     pub(crate) shortcuts: bool,
-    /// See [`crate::Raft::set_read_timeout`].
+    /// The ticks for which a forwarded read waits for the leader's response.
     pub(crate) read_ticks: u64,
     /// The last numbers given to a forwarded read and to a read round.
     pub(crate) last_forwarded: u64,
@@ -121,8 +122,8 @@ impl State {
         self.promises.push(message);
     }
 
-    /// Keeps new promises until the writes under way are durable. No message waits for a write that needs no
-    /// sync, since that may not be durable for long.
+    /// Holds new promises until the pending writes are durable. Writes that need no sync are not waited for,
+    /// since it may be long before they become durable.
     pub(crate) fn hold_promises(&mut self) {
         let promises = std::mem::take(&mut self.promises);
         // Planted: ack-before-durable, vote-request-before-durable.

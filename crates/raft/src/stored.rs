@@ -113,6 +113,7 @@ impl Stored {
         Ok((stored, at))
     }
 
+    /// Applies the parts of one record to this state.
     fn take(&mut self, mut parts: &[u8]) -> Result<(), DecodeError> {
         while let Some((kind, rest)) = parts.split_first() {
             let (length, rest) = number(rest).ok_or(DecodeError::Malformed)?;

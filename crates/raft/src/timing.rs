@@ -54,8 +54,8 @@ impl Latency {
     /// Counts a tick at which the member has the log up to `durable`, and the leader's log ends at `last`.
     /// `is_idle`: the leader's whole log is committed and on its own disk.
     ///
-    /// The estimate falls by at most one per tick. A single sample may be far too low, because timing can
-    /// begin when the entry is almost durable.
+    /// The estimate falls by at most one per tick that has passed. A single sample may be far too low,
+    /// because timing can begin when the entry is almost durable.
     pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool, election_ticks: u64) {
         match self.timed.take() {
             Some((index, age)) if durable < index => self.timed = Some((index, age + 1)),
@@ -93,6 +93,7 @@ struct Offer {
 }
 
 impl Offers {
+    /// Ages the offers, and forgets those that are twice as old as the longest pause.
     pub(crate) fn tick(&mut self, election_ticks: u64) {
         self.0.retain(|_, offer| {
             offer.age += 1;
@@ -100,6 +101,7 @@ impl Offers {
         });
     }
 
+    /// True if the pause after the last offer to this member is over.
     pub(crate) fn allows(&self, to: NodeId) -> bool {
         self.0.get(&to).is_none_or(|offer| offer.age >= offer.pause)
     }

@@ -45,7 +45,7 @@ const LIMIT_PER_DISK_READ: usize = 16 << 20;
 const STALL_SECONDS: u32 = 10;
 /// For how many seconds a client may leave a list unread in any case. An open list retains old pages of the
 /// database.
-const LIST_SECONDS: u32 = 300;
+const MAX_LIST_STALL_SECONDS: u32 = 300;
 
 /// `--overload`: what happens to work that exceeds the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -90,7 +90,7 @@ pub(crate) const POOLS: [Resource; 12] = [
 ];
 
 /// The memory resources for which a request can wait, in the order in which a call reserves them.
-const AWAITED: [Resource; 3] = [Requests, Responses, Parts];
+const PROMISED_MEMORY: [Resource; 3] = [Requests, Responses, Parts];
 
 impl Resource {
     /// The resources that metrics report. `Parts` is reported under `Responses`, and `PartReads` under
@@ -116,7 +116,7 @@ impl Resource {
 
     /// Whether the resource is counted in bytes of memory.
     pub fn is_memory(self) -> bool {
-        AWAITED.contains(&self) || !self.waits()
+        PROMISED_MEMORY.contains(&self) || !self.waits()
     }
 
     /// Whether the resource is reserved before it is used, so that a request can wait for it. The other
@@ -216,12 +216,14 @@ struct Shared {
     /// The memory limit in bytes.
     limit: AtomicUsize,
     pools: [Arc<Pool>; POOLS.len()],
+    /// The estimate of the memory that is free below the mark.
     gauge: Arc<Gauge>,
     refusals: Refusals,
     stalled_readers: AtomicU64,
     /// For each connection whose client does not read, by connection ID: for how many seconds it has not
     /// read.
     unread: Mutex<BTreeMap<u64, u32>>,
+    /// The progress of the long requests that are arriving on all connections.
     arrivals: Arrivals,
     /// The disk reads that are running or waiting for a thread.
     disk_reads: AtomicUsize,
@@ -268,21 +270,26 @@ impl Budget {
     /// Updates the memory limit, and the bytes that the process uses. If `used` is `None`, only reservations
     /// count.
     pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
+        // "No limit" becomes `usize::MAX / 4`, so that sums and signed conversions cannot overflow.
         let limit = limit.unwrap_or(usize::MAX).min(usize::MAX / 4);
         let gauge = &self.0.gauge;
         self.0.limit.store(limit, Relaxed);
         self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
-        // Waiting requests may not have arrived yet, so the measurement misses their bytes. They may use half
-        // of the margin between the mark and the limit. Anything beyond that counts as used.
-        let unseen = self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
-        let used = used.map(|used| used + unseen).unwrap_or_else(|| {
+        // The bytes of waiting requests may still be on their way, so the measurement misses them. They may
+        // use half of the margin between the mark and the limit. What they have reserved beyond that counts
+        // as used.
+        let unmeasured_queue_bytes =
+            self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
+        let used = used.map(|used| used + unmeasured_queue_bytes).unwrap_or_else(|| {
             let reserved: usize = memory.clone().map(|pool| pool.usage().used).sum();
+            // Promised memory is subtracted, because the gauge counts it separately.
             reserved.saturating_add_signed(-gauge.promised.load(Relaxed))
         });
         gauge.free.store(self.mark() as isize - used as isize, Relaxed);
         gauge.is_critical.store(used > self.mark().midpoint(limit), Relaxed);
+        // The `capacity` of a memory pool is its floor.
         memory.for_each(|pool| pool.update(|usage| usage.capacity = (limit / 64).clamp(2 << 20, 64 << 20)));
     }
 
@@ -295,7 +302,7 @@ impl Budget {
 
     /// Whether the process has reached its mark, or the request whose turn is next would exceed it.
     pub fn is_short(&self) -> bool {
-        let needed = AWAITED.iter().filter_map(|&resource| self.pool(resource).next_need()).max();
+        let needed = PROMISED_MEMORY.iter().filter_map(|&resource| self.pool(resource).next_need()).max();
         self.0.mode == Mode::Enforce && !self.0.gauge.has(needed.unwrap_or(0))
     }
 
@@ -307,7 +314,7 @@ impl Budget {
 
     /// Whether any request waits for memory.
     pub fn is_contended(&self) -> bool {
-        AWAITED.iter().any(|&resource| self.pool(resource).usage().waiting > 0)
+        PROMISED_MEMORY.iter().any(|&resource| self.pool(resource).usage().waiting > 0)
     }
 
     /// Counts a read that needs the disk. Call it before waiting for [`Resource::DiskReads`].
@@ -354,7 +361,8 @@ impl Budget {
     /// smaller window, and h2 would reset that stream.
     pub fn settle_window(&self, connection: &Connection, is_distant: bool) {
         let share = |divisor: usize| (self.0.limit.load(Relaxed) / divisor).min(WIDE_STREAM_WINDOW);
-        // Requests that wait have reserved only the present window.
+        // If requests of this connection are waiting, the initial window is not widened, because they have
+        // reserved memory only for the present one.
         let initial = if connection.held(Queue) == 0 { share(4096) } else { 0 };
         connection.widen_once(Windows { initial, reading: if is_distant { share(512) } else { initial } });
     }
@@ -368,14 +376,14 @@ impl Budget {
     /// requests.
     pub fn try_read_ahead(&self, client: &Client, bytes: usize) -> Option<Permit> {
         let is_spare = |usage: &mut Usage| {
-            usage.used + bytes <= self.longest_queue() / 2 && self.0.gauge.has(usage.used + bytes)
+            usage.used + bytes <= self.max_queue_bytes() / 2 && self.0.gauge.has(usage.used + bytes)
         };
         self.pool(Queue).grant_if(client, bytes, is_spare).map(Held::Pool).map(Permit)
     }
 
     /// The most bytes that all waiting requests may hold. They need a fixed bound, because a waiting request
     /// fills its window only later, so measurements do not show it in time.
-    fn longest_queue(&self) -> usize {
+    fn max_queue_bytes(&self) -> usize {
         self.0.limit.load(Relaxed) / 3
     }
 
@@ -394,7 +402,7 @@ impl Budget {
         if self.0.mode == Mode::Off {
             return Some(Permit::default());
         }
-        if self.is_small(resource, amount)
+        if self.may_use_allowance(resource, amount)
             && let Some(allowance) = client.connection.try_allowance(amount)
         {
             self.0.gauge.note_growth(amount);
@@ -402,6 +410,7 @@ impl Budget {
         }
         let pool = self.pool(resource);
         let is_within_allowance = || {
+            // Resources that cannot wait have their allowance inside the pool, separately for each class.
             let held = client.connection.account(resource, client.class).load(Relaxed);
             let allowance = match resource {
                 _ if !self.is_critical() || client.class == Class::Priority => ALLOWANCE,
@@ -412,9 +421,10 @@ impl Budget {
             !resource.waits() && held + amount <= allowance
         };
         let grant = pool.grant_if(client, amount, |usage| {
-            let is_full = resource == Queue && usage.used > self.longest_queue();
+            let is_full = resource == Queue && usage.used > self.max_queue_bytes();
             let fits =
                 usage.waiting == 0 && !is_full && pool.fits(usage, client, amount) || is_within_allowance();
+            // In the mode `Report`, a request that does not fit is counted as delayed, but is granted.
             usage.delayed += u64::from(!fits && self.0.mode == Mode::Report);
             fits || self.0.mode == Mode::Report
         });
@@ -458,6 +468,8 @@ impl Budget {
         permit: &mut Permit,
         bytes: usize,
     ) -> Result<(), Overloaded> {
+        // The extra charge checks that there is room. If the permit is in the pool already, the charge is
+        // dropped again, and `resize` grows the permit instead.
         if bytes > permit.shared() {
             let more = self.charge(Watchers, client, bytes - permit.shared())?;
             if !permit.is_shared() {
@@ -482,6 +494,7 @@ impl Budget {
     ) -> Result<Permit, Overloaded> {
         let amount = match resource {
             Writes => cost.min(WRITE_KEYS),
+            // The cap keeps the signed sums of the accounts from overflowing.
             _ if resource.is_memory() => cost.min(isize::MAX as usize >> 16),
             _ => 1,
         };
@@ -491,10 +504,12 @@ impl Budget {
         let place = (queued > 0)
             .then(|| self.try_reserve(Queue, client, queued).ok_or_else(|| self.refuse(resource, client)));
         let _place = place.transpose()?;
+        // A small reservation takes whichever comes first: its turn in the pool, or room in its connection's
+        // allowance.
         Ok(Permit(tokio::select! {
             biased;
             grant = self.pool(resource).grant(client, amount, cost) => Held::Pool(grant),
-            allowance = client.connection.allowance(amount), if self.is_small(resource, amount) => Held::Allowance(allowance),
+            allowance = client.connection.allowance(amount), if self.may_use_allowance(resource, amount) => Held::Allowance(allowance),
         }))
     }
 
@@ -543,7 +558,7 @@ impl Budget {
                 || holds(Snapshots) && self.pool(Snapshots).usage().waiting > 0
         };
         let should_cancel = seconds >= STALL_SECONDS && blocks_others()
-            || seconds >= LIST_SECONDS && connection.has_open_list();
+            || seconds >= MAX_LIST_STALL_SECONDS && connection.has_open_list();
         self.0.stalled_readers.fetch_add(u64::from(should_cancel), Relaxed);
         should_cancel
     }
@@ -574,12 +589,14 @@ impl Budget {
     /// The usage of a resource, summed over all pools that share its [name](Resource::name).
     pub fn usage(&self, resource: Resource) -> Usage {
         let mut sum = Usage::default();
-        for one in self.named(resource).map(|pool| pool.usage()) {
+        for one in self.pools_with_name_of(resource).map(|pool| pool.usage()) {
             (sum.capacity, sum.used) = (sum.capacity + one.capacity, sum.used + one.used);
             sum.waiting += one.waiting;
             (sum.delayed, sum.refused) = (sum.delayed + one.delayed, sum.refused + one.refused);
         }
         if resource.is_memory() {
+            // All memory resources report the mark as their capacity. While memory is short, all of it beyond
+            // the floor or the present use is reported as withheld.
             sum.withheld =
                 if self.is_short() { self.mark().saturating_sub(sum.capacity.max(sum.used)) } else { 0 };
             sum.capacity = self.mark();
@@ -589,7 +606,7 @@ impl Budget {
 
     /// The connections that wait for a resource, in all pools that share its [name](Resource::name).
     pub fn waiting(&self, resource: Resource) -> Vec<Waiting> {
-        self.named(resource).flat_map(|pool| pool.waiting()).collect()
+        self.pools_with_name_of(resource).flat_map(|pool| pool.waiting()).collect()
     }
 
     /// The connections whose requests were refused recently.
@@ -598,11 +615,11 @@ impl Budget {
     }
 
     /// Whether a reservation can come from the allowance of its connection.
-    fn is_small(&self, resource: Resource, bytes: usize) -> bool {
-        bytes <= SMALL && AWAITED.contains(&resource) && !self.is_critical()
+    fn may_use_allowance(&self, resource: Resource, bytes: usize) -> bool {
+        bytes <= SMALL && PROMISED_MEMORY.contains(&resource) && !self.is_critical()
     }
 
-    fn named(&self, resource: Resource) -> impl Iterator<Item = &Arc<Pool>> {
+    fn pools_with_name_of(&self, resource: Resource) -> impl Iterator<Item = &Arc<Pool>> {
         POOLS.into_iter().filter(move |one| one.name() == resource.name()).map(|one| self.pool(one))
     }
 

@@ -89,6 +89,7 @@ impl Connection {
         &self.0.address
     }
 
+    /// The counter of what this connection holds of a resource, for one class of requests.
     pub(crate) fn account(&self, resource: Resource, class: Class) -> &AtomicUsize {
         &self.0.held[resource as usize][class as usize]
     }
@@ -139,6 +140,7 @@ impl Connection {
         &self.0.arrivals
     }
 
+    /// Sets the windows of this connection's streams. Only the first call has an effect.
     pub(crate) fn widen_once(&self, windows: Windows) {
         self.0.windows.get_or_init(|| windows);
     }
@@ -177,6 +179,7 @@ impl Allowance {
     pub(crate) fn resize(&mut self, bytes: usize) {
         let account = &self.0.0;
         let before = std::mem::replace(&mut self.1, bytes);
+        // If the amount shrinks, the wrapping difference subtracts.
         account.allowance.fetch_add(bytes.wrapping_sub(before), SeqCst);
         if bytes < before {
             account.returned.notify_one();

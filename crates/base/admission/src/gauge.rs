@@ -8,11 +8,11 @@ use tokio::sync::Notify;
 
 /// A thread requests a new measurement each time it has reserved this many bytes. So an idle member need not
 /// poll.
-const REPORTED_BYTES: usize = 1 << 20;
+const REMEASURE_BYTES: usize = 1 << 20;
 
 thread_local! {
     /// The bytes that this thread has reserved since it last requested a measurement.
-    static UNREPORTED: Cell<usize> = const { Cell::new(0) };
+    static RESERVED_SINCE_REQUEST: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The estimate of free memory that all pools of a budget share.
@@ -29,8 +29,8 @@ pub(crate) struct Gauge {
 }
 
 impl Gauge {
-    /// Whether `bytes` can be promised. Existing promises count twice, which keeps room for the resources
-    /// that cannot wait.
+    /// Whether `bytes` can be promised. Existing promises count twice, so that promises can take only about
+    /// half of the free memory. The rest stays free for the resources that cannot wait, and would be refused.
     pub(crate) fn can_promise(&self, bytes: usize) -> bool {
         self.has(bytes.saturating_add(2 * self.promised.load(Relaxed).max(0) as usize))
     }
@@ -50,10 +50,10 @@ impl Gauge {
         self.note_growth(bytes.max(0) as usize);
     }
 
-    /// Counts newly reserved bytes, and requests a measurement after [`REPORTED_BYTES`].
+    /// Counts newly reserved bytes, and requests a measurement after [`REMEASURE_BYTES`].
     pub(crate) fn note_growth(&self, bytes: usize) {
-        match UNREPORTED.take().saturating_add(bytes) {
-            unreported @ ..REPORTED_BYTES => UNREPORTED.set(unreported),
+        match RESERVED_SINCE_REQUEST.take().saturating_add(bytes) {
+            unreported @ ..REMEASURE_BYTES => RESERVED_SINCE_REQUEST.set(unreported),
             _ => self.stale.notify_one(),
         }
     }

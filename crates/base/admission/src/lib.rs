@@ -35,6 +35,10 @@
 //! 4. **A call is canceled only if its client makes no progress**, and only if it holds a resource that other
 //!    calls lack ([`Budget::should_cancel_response`]).
 //!
+//! A *list* is the response to a range request. The cost of work is measured in *keys*: one key is the time
+//! that visiting one key of the index needs. Memory is *critical* once the process is more than halfway from
+//! the mark to the limit; most allowances are then withdrawn.
+//!
 //! # Left out
 //! Nothing here reads a clock or knows a request. The caller estimates costs, drops a wait whose deadline has
 //! passed, and counts the seconds without progress. Raft, lease renewals and health checks never come here.

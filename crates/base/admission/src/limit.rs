@@ -7,7 +7,7 @@ use serde::Deserialize;
 const MIB: usize = 1 << 20;
 
 /// The smallest limit under which a member can work.
-const SMALLEST: usize = 64 * MIB;
+const MIN_LIMIT: usize = 64 * MIB;
 
 /// The value of `--memory-limit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -30,7 +30,7 @@ impl TryFrom<String> for MemoryLimit {
         {
             ("auto", _) => Ok(MemoryLimit::Auto),
             ("off", _) => Ok(MemoryLimit::Off),
-            (_, Some(bytes)) if bytes >= SMALLEST => Ok(MemoryLimit::Bytes(bytes)),
+            (_, Some(bytes)) if bytes >= MIN_LIMIT => Ok(MemoryLimit::Bytes(bytes)),
             (_, Some(_)) => Err(format!("--memory-limit must be at least 64MiB (set to {text:?})")),
             (_, None) => Err(format!(
                 "--memory-limit must be auto, off, or a size such as 512MiB or 2GiB (set to {text:?})"
@@ -45,7 +45,7 @@ impl MemoryLimit {
         match self {
             // The rest is for the kernel: sockets, page tables, and pages that wait for the disk.
             MemoryLimit::Auto => {
-                Some(system_limit(read).map_or(2048 * MIB, |limit| limit / 10 * 9).max(SMALLEST))
+                Some(system_limit(read).map_or(2048 * MIB, |limit| limit / 10 * 9).max(MIN_LIMIT))
             }
             MemoryLimit::Bytes(bytes) => Some(bytes),
             MemoryLimit::Off => None,
@@ -68,6 +68,7 @@ pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
 /// `memory.stat`.
 fn group_limit(line: &str, read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let (root, names, stat, group): (_, &[&str], _, _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        // A line of cgroup v2 has no controllers. In v1, only the line of the memory controller matters.
         [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], None, group),
         [_, controllers, group] if controllers.split(',').any(|name| name == "memory") => {
             ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], Some("memory.stat"), group)
@@ -99,8 +100,9 @@ pub struct Shares {
     /// this share for the entries that it requests ahead.
     pub log: usize,
     /// redb's page cache. Puts fill it with the pages that they write, so every busy member uses all of it.
-    /// Other pages are read from the system's file cache. The maximum was measured with lists of 500 small
-    /// keys: half of it costs a fifth more CPU time, and doubling it saves none.
+    /// Pages that are not in it are read from the system's file cache. Its maximum of 32 MiB was chosen by
+    /// measuring lists of 500 small keys: with half that size they need a fifth more CPU time, and with twice
+    /// that size no less.
     pub cache: usize,
     /// The cache for the records of single keys. It gets what the page cache leaves of 1/32 of the limit.
     pub records: usize,
@@ -111,6 +113,7 @@ pub struct Shares {
 impl Shares {
     /// Divides a limit. Each share has a maximum, because more memory would make nothing faster.
     pub fn of(limit: Option<usize>) -> Shares {
+        // A share is `1/part` of the limit, and at most `most` bytes.
         let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
         let unlimited_or = |most: usize| if limit.is_some() { most } else { usize::MAX / 4 };
         Shares {
@@ -123,7 +126,8 @@ impl Shares {
         }
     }
 
-    /// The smallest limit that leaves `state` bytes beside the shares.
+    /// A memory limit that leaves `state` bytes for the index, leases and connections. The shares take at
+    /// most half of a limit, and never more than the sum of their maxima.
     pub fn limit_for(state: usize) -> usize {
         let most = Shares::of(Some(usize::MAX));
         state

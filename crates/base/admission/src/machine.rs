@@ -1,24 +1,28 @@
 //! Everything that depends on the number of cores: threads, and the files and buffers that come with them.
+//!
+//! A *shard* is a thread that serves client connections, with its own tokio runtime.
 
 use std::num::NonZeroUsize;
 
 use crate::limit::system_limit;
 
-/// This many shards already deliver more writes than the one thread that applies them can take.
+/// The most shards. This many already deliver more writes than the single thread that applies them can
+/// handle.
 const MAX_SHARDS: usize = 32;
 
-/// The shards for which the smallest limits of memory and files have room.
+/// This many shards are allowed however small the limits of memory and of open files are.
 const BASE_SHARDS: usize = 2;
 
-/// The memory limit for each shard. mimalloc keeps pages of every block size for each thread, and only that
-/// thread frees them, while it allocates. After a burst of large values that is up to 4 MiB, which stays
-/// below 1/16 of the limit.
+/// One shard is allowed for each this many bytes of the memory limit. mimalloc keeps pages of every block
+/// size for each thread, and frees them only when that thread allocates again. So an idle shard can retain up
+/// to 4 MiB after it has handled large values, which is 1/16 of this amount.
 const MEMORY_PER_SHARD: usize = 64 << 20;
 
 /// The files for the WAL, the database, other members and [`BASE_SHARDS`] (etcd's number).
 const BASE_FILES: usize = 150;
 
-/// Four for a shard's runtime, and two for the requests that it forwards to the leader.
+/// The file descriptors of one shard: four for its runtime, and two for the requests that it forwards to the
+/// leader.
 const FILES_PER_SHARD: usize = 6;
 
 /// What a process may use.
@@ -26,13 +30,14 @@ const FILES_PER_SHARD: usize = 6;
 pub struct Machine {
     /// `GOMAXPROCS`, or else the cores within the affinity mask and the cgroup's CPU quota.
     pub cores: usize,
-    /// The limit in bytes.
+    /// The memory limit in bytes.
     pub memory: Option<usize>,
     /// The limit of open files.
     pub files: Option<usize>,
 }
 
-/// As in Go, a positive number applies even above the number of cores, and anything else is ignored.
+/// The number of cores to use. As in Go, a positive `GOMAXPROCS` applies even if it exceeds the `available`
+/// cores, and any other value is ignored.
 fn cores(gomaxprocs: Option<&str>, available: usize) -> usize {
     gomaxprocs.and_then(|text| text.parse().ok()).map_or(available, NonZeroUsize::get)
 }
@@ -55,19 +60,20 @@ impl Machine {
         self.cores.min(room).min(MAX_SHARDS)
     }
 
-    /// The files that clients may not use.
+    /// The number of file descriptors that are kept for the member itself, and that client connections may
+    /// not use.
     pub fn reserved_files(self) -> usize {
         BASE_FILES + FILES_PER_SHARD * self.shards().saturating_sub(BASE_SHARDS)
     }
 
-    /// The most threads for long reads, beside so many shards.
+    /// The most threads for long reads, for a process with `shards` shards.
     pub fn readers(shards: usize) -> usize {
         shards.clamp(2, 16)
     }
 
-    /// The bytes that the watch streams of one shard may queue, if `events` is their share. The first shards
-    /// have all streams under a light load, so their part does not shrink with more cores. The others
-    /// together get less than as much again.
+    /// The bytes that the watch streams of one shard may queue, if `events` bytes are planned for all shards.
+    /// Under a light load all streams run on the first [`BASE_SHARDS`] shards, so these divide `events` among
+    /// themselves. Each further shard gets `events / shards`, so the total stays below twice `events`.
     pub fn event_bytes(events: usize, shard: usize, shards: usize) -> usize {
         events / if shard < BASE_SHARDS { shards.min(BASE_SHARDS) } else { shards }
     }
@@ -78,7 +84,7 @@ impl Machine {
     }
 
     /// The threads that read a database at the start. With a cold cache they mostly wait for the disk, so
-    /// even two cores have eight.
+    /// even a machine with two cores uses eight threads.
     pub fn startup_threads(self) -> usize {
         self.shards().max(4 * self.cores.min(BASE_SHARDS))
     }

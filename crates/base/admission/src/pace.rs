@@ -14,21 +14,23 @@ use crate::budget::{Client, Resource};
 use crate::pool::{Grant, Pool, Usage};
 
 /// The work between two polls, in keys visited: about a millisecond.
-const QUANTUM: usize = 20_000;
+const KEYS_PER_POLL: usize = 20_000;
 
 /// Work that visits fewer keys than this lasts about as long as receiving its request, and needs no turn.
 pub const PACED_KEYS: usize = 256;
 
+/// The state of one thread's pacing.
 struct Pacer {
     pool: Arc<Pool>,
     /// The grants for the work since the last poll of the sockets. Dropping them refills the pool.
     spent: Arc<Mutex<Vec<Grant>>>,
+    /// Whether a [`Refill`] task runs on this thread.
     is_refilling: Cell<bool>,
 }
 
 thread_local! {
     static PACER: Pacer = {
-        let pool = Pool::new(Resource::Reads, QUANTUM, None);
+        let pool = Pool::new(Resource::Reads, KEYS_PER_POLL, None);
         Pacer { pool, spent: Arc::default(), is_refilling: Cell::new(false) }
     };
 }
@@ -36,9 +38,10 @@ thread_local! {
 /// Waits until the calling thread may do work of this cost. Outside a runtime it returns at once.
 pub(crate) async fn turn(client: &Client, cost: usize) {
     let Ok(runtime) = Handle::try_current() else { return };
-    // The task may be on another thread after its wait, but only this one refills the pool.
+    // The task may move to another thread while it waits. Its grant must still go to this thread's `spent`
+    // list, because only this thread refills this pool. So both are cloned now.
     let (pool, spent) = PACER.with(|pacer| (Arc::clone(&pacer.pool), Arc::clone(&pacer.spent)));
-    let amount = cost.min(QUANTUM);
+    let amount = cost.min(KEYS_PER_POLL);
     let fits = |usage: &mut Usage| usage.waiting == 0 && pool.fits(usage, client, amount);
     let grant = match pool.grant_if(client, amount, fits) {
         Some(grant) => grant,
@@ -58,6 +61,7 @@ struct Refill;
 impl Refill {
     async fn run(self) {
         loop {
+            // Yielding lets the runtime poll its sockets.
             tokio::task::yield_now().await;
             drop(PACER.with(|pacer| std::mem::take(&mut *pacer.spent.lock())));
             if PACER.with(|pacer| pacer.pool.usage().waiting == 0) {

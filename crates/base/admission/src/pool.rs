@@ -70,6 +70,7 @@ struct State {
     usage: Usage,
     flows: BTreeMap<FlowId, Flow>,
     turns: BTreeMap<Turn, FlowId>,
+    /// The number of waiting flows of each party.
     parties: BTreeMap<Party, u128>,
     /// The virtual time: the cost that each waiting party would have been served in equal shares.
     now: u128,
@@ -124,12 +125,12 @@ impl Pool {
     pub(crate) fn next_need(&self) -> Option<usize> {
         let state = self.state.lock();
         let (_, next) = state.first_waiters().next()?;
-        let left = if self.resource == Resource::Requests {
+        let headroom = if self.resource == Resource::Requests {
             0
         } else {
             self.required_headroom(&state.usage, &next.client)
         };
-        Some(next.amount.max(left))
+        Some(next.amount.max(headroom))
     }
 
     /// The bytes that must be free before this client's connection gets more of the resource.
@@ -140,6 +141,8 @@ impl Pool {
     fn required_headroom(&self, usage: &Usage, client: &Client) -> usize {
         match self.resource {
             _ if client.connection.held(self.resource) == 0 => 0,
+            // Ten times what all uploads hold must be free, and for other resources a quarter of what is
+            // held.
             Resource::Requests => usage.used.saturating_mul(10),
             _ => usage.used / 4,
         }
@@ -148,8 +151,10 @@ impl Pool {
     /// Whether a request must wait because its own connection holds too much (see
     /// [`Pool::required_headroom`]).
     fn is_held_back(&self, usage: &Usage, client: &Client) -> bool {
-        let left = self.required_headroom(usage, client);
-        left > 0 && usage.used >= usage.capacity && self.gauge.as_ref().is_some_and(|gauge| !gauge.has(left))
+        let headroom = self.required_headroom(usage, client);
+        headroom > 0
+            && usage.used >= usage.capacity
+            && self.gauge.as_ref().is_some_and(|gauge| !gauge.has(headroom))
     }
 
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
@@ -189,6 +194,7 @@ impl Pool {
         let waiter = Waiter { client: client.clone(), amount, cost: (cost.max(1) as u128) << 16, granted };
         let _place =
             QueuePosition { pool: self, flow, arrival: self.change(|state| state.enqueue(flow, waiter)) };
+        // A request has to wait, so ask for a new measurement: memory may have been freed since the last one.
         self.gauge.iter().for_each(|gauge| gauge.stale.notify_one());
         grant.await.expect("a waiter leaves the queue only with a grant, or with this future")
     }
@@ -202,8 +208,8 @@ impl Pool {
         grant
     }
 
-    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless it is held
-    /// back.
+    /// The flow that can be served now. Nothing overtakes a request that does not fit, unless that request
+    /// waits only because its own connection holds too much ([`Pool::is_held_back`]).
     fn next_to_serve(&self, state: &State) -> Option<FlowId> {
         let (flow, next) =
             state.first_waiters().find(|(_, next)| !self.is_held_back(&state.usage, &next.client))?;
@@ -255,6 +261,8 @@ impl State {
 
     /// Takes the first waiter of a flow.
     fn pop(&mut self, id: FlowId) -> Option<Waiter> {
+        // `shares` is the sum of the weights of all waiting parties. The priority class (`None`) is counted
+        // once by `len`, so the rest of its weight is added.
         let priority = if self.parties.contains_key(&None) { PRIORITY_WEIGHT - 1 } else { 0 };
         let shares = self.parties.len() as u128 + priority;
         let Flow { mut waiters, turn, .. } = self.unschedule(id)?;
@@ -265,14 +273,16 @@ impl State {
         Some(waiter)
     }
 
-    /// Gives a flow a turn for its first waiter, if it has any. The connections of a party share its turns.
+    /// Gives a flow a turn for its first waiter, if it has any. The turn ends at the virtual time `from` plus
+    /// the waiter's cost. That cost is multiplied by the party's number of flows, because these divide the
+    /// party's share.
     fn schedule(&mut self, id: FlowId, waiters: BTreeMap<u64, Waiter>, from: u128) {
         let Some((&arrival, first)) = waiters.first_key_value() else { return };
         let party = (id.1 == Class::Normal).then(|| first.client.user.clone());
-        let sharing = self.parties.entry(party.clone()).or_default();
-        *sharing += 1;
+        let party_flows = self.parties.entry(party.clone()).or_default();
+        *party_flows += 1;
         let weight = if party.is_some() { 1 } else { PRIORITY_WEIGHT };
-        let turn = (from + first.cost * *sharing / weight, arrival);
+        let turn = (from + first.cost * *party_flows / weight, arrival);
         self.turns.insert(turn, id);
         self.flows.insert(id, Flow { waiters, turn, party });
     }

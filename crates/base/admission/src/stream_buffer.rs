@@ -5,7 +5,7 @@ use crate::budget::{Budget, Class, Client, Overloaded, Permit};
 use crate::connection::Connection;
 
 /// A message of at most so many bytes needs no reservation.
-const SHORT: usize = 16 << 10;
+const MAX_UNRESERVED_BYTES: usize = 16 << 10;
 
 /// The copies of a message that exist at a time: as received, and decoded.
 const COPIES: usize = 2;
@@ -36,7 +36,7 @@ impl StreamBuffer {
             client,
             permit: Permit::default(),
             overhead: 0,
-            longest: SHORT,
+            longest: MAX_UNRESERVED_BYTES,
         }
     }
 
@@ -70,6 +70,7 @@ impl StreamBuffer {
     /// # Errors
     /// The budget has no room. The stream must end.
     pub fn fit(&mut self, message: usize) -> Result<(), Overloaded> {
+        // `hold_watchers` resizes the permit, and fails if memory is short.
         if message > self.longest {
             self.budget.hold_watchers(&self.client, &mut self.permit, self.overhead + COPIES * message)?;
             self.longest = message;

@@ -31,8 +31,9 @@ pub enum Rule {
     /// Any caller, but the names of tenants are included only for a caller that could list them at the client
     /// port.
     Metrics,
-    /// Any caller, until the members require signatures. This rule is for etcd's routes, and for routes that
-    /// expose no more than etcd's do: IDs, checksums, timings, and the effects of Raft messages.
+    /// Any caller, until the members require signatures, which they can do once they share a cluster secret.
+    /// This rule is for etcd's routes, and for routes that expose no more than etcd's do: IDs, checksums,
+    /// timings, and the effects of Raft messages.
     Members,
     /// Like `Members`, but only peers while the client port demands a credential.
     Guarded,
@@ -211,14 +212,16 @@ const NO_TENANT_NAMES: &str = "the names of tenants need --metrics-tenant-names"
 /// Decides whether a request is served. The caller must already have checked the signature, if
 /// [`Route::needs_signature`] requires one.
 pub fn decide(route: Route, caller: Caller, policy: Policy) -> AccessDecision {
-    let is_closed = policy.has_users || policy.has_client_certificates;
-    let no_peer = (!caller.is_peer()).then_some(match caller.certificate {
+    let demands_credential = policy.has_users || policy.has_client_certificates;
+    // Each of the next two values is the reason for a refusal, or `None` if the caller passes that check.
+    let refusal_unless_peer = (!caller.is_peer()).then_some(match caller.certificate {
         Certificate::Client => CLIENTS_CERTIFICATE,
         Certificate::None | Certificate::Peer => NO_CREDENTIAL,
     });
-    let not_admitted = match policy.has_secret {
+    // To repair or join, a caller must sign with the cluster secret if the member has one.
+    let refusal_unless_admitted = match policy.has_secret {
         true => (!caller.is_signed).then_some(NO_SECRET),
-        false => no_peer.filter(|_| is_closed),
+        false => refusal_unless_peer.filter(|_| demands_credential),
     };
     let refuse = |reason: Option<&'static str>| reason.map_or(AccessDecision::Serve, AccessDecision::Refuse);
     match route.rule() {
@@ -233,9 +236,9 @@ pub fn decide(route: Route, caller: Caller, policy: Policy) -> AccessDecision {
             }
         }
         Rule::Report if caller.is_root && !policy.has_client_certificates => AccessDecision::Serve,
-        Rule::Guarded | Rule::Report => refuse(no_peer.filter(|_| is_closed)),
-        Rule::Repair => refuse(not_admitted),
-        Rule::Join => not_admitted.map_or(AccessDecision::Serve, AccessDecision::Limit),
-        Rule::Replica => refuse(no_peer),
+        Rule::Guarded | Rule::Report => refuse(refusal_unless_peer.filter(|_| demands_credential)),
+        Rule::Repair => refuse(refusal_unless_admitted),
+        Rule::Join => refusal_unless_admitted.map_or(AccessDecision::Serve, AccessDecision::Limit),
+        Rule::Replica => refuse(refusal_unless_peer),
     }
 }

@@ -25,7 +25,8 @@ pub const MEMORY: Duration = Duration::from_secs(3_600);
 pub const GROUPS_PER_REASON: usize = 8;
 
 impl Activity {
-    /// Adds the measurements of another time or thread. Keeps the `slowest` slowest requests.
+    /// Adds the measurements of another period or thread. `slowest` is the number of slowest requests to
+    /// keep.
     pub fn add(&mut self, other: Activity, slowest: usize) {
         self.seconds += other.seconds;
         self.end = self.end.max(other.end);
@@ -61,6 +62,7 @@ impl Activity {
             }
         }
         self.groups.sort_by(|a, b| a.reason.cmp(&b.reason).then(b.weight().total_cmp(&a.weight())));
+        // `kept` counts the groups of the current reason so far.
         let mut reason = None;
         let mut kept = 0;
         self.groups.retain(|group| {
@@ -100,7 +102,9 @@ impl Reason {
     pub fn grouping(self) -> Grouping {
         match self {
             Reason::Failed => Grouping::Error,
+            // Keys that are written or read often.
             Reason::FrequentWrite | Reason::FrequentRead => Grouping::Key,
+            // Responses that a client has left unread.
             Reason::Unread => Grouping::Connection,
             _ => Grouping::Client,
         }
@@ -122,6 +126,7 @@ impl RequestGroup {
     /// The number by which the groups of one reason are ranked.
     pub fn weight(&self) -> f64 {
         match self.reason() {
+            // `Sample` is a sample of all requests, which shows the busiest clients.
             Reason::Sample | Reason::Failed | Reason::FrequentWrite | Reason::FrequentRead => {
                 self.requests as f64
             }
@@ -209,6 +214,7 @@ impl fmt::Display for Requester {
 
 /// A human-readable duration, such as `0.4 ms`, `310 ms` or `2.5 s`.
 pub fn shown_duration(seconds: f64) -> String {
+    // Each bound is the value from which rounding would reach the next format.
     match seconds {
         ..0.009_95 => format!("{:.1} ms", seconds * 1e3),
         ..0.999_5 => format!("{:.0} ms", seconds * 1e3),

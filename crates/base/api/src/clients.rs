@@ -27,6 +27,7 @@ impl ClientsRequest {
 impl ClientConnection {
     /// By how many revisions and seconds the connection's slowest watch is behind.
     pub fn lag(&self) -> (i64, f64) {
+        // The watches are sorted, with the slowest first.
         self.watches.first().map_or((0, 0.0), |watch| (watch.behind, watch.behind_seconds))
     }
 }
@@ -49,6 +50,7 @@ impl ClientsResponse {
             // in revisions counts too.
             let is_notable = seconds >= NOTABLE_LAG_SECONDS || revisions >= 1_000;
             let lag = if is_notable { revisions } else { 0 };
+            // `unread` is the number of seconds for which the client has not read its responses.
             Reverse((connection.unread > 0.0, lag, connection.watch_count, connection.requests))
         });
         self.connections.truncate(limit);

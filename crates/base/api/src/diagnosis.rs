@@ -39,13 +39,13 @@ pub struct Report<'a> {
 
 impl Report<'_> {
     /// What the other members report about their connections to this one.
-    fn views<'a>(&self, reports: &[Report<'a>]) -> impl Iterator<Item = &'a Peer> {
+    fn peer_entries<'a>(&self, reports: &[Report<'a>]) -> impl Iterator<Item = &'a Peer> {
         overviews(reports).flat_map(|one| &one.peers).filter(|peer| peer.id == self.id)
     }
 
     /// Whether this process has responded, or any member has a working link to it.
     pub fn is_up(&self, reports: &[Report]) -> bool {
-        let is_reached = self.views(reports).any(|peer| peer.is_connected && !peer.has_bad_link);
+        let is_reached = self.peer_entries(reports).any(|peer| peer.is_connected && !peer.has_bad_link);
         self.overview.is_ok() || self.is_reachable || is_reached
     }
 }
@@ -66,7 +66,7 @@ pub fn leader<'a>(reports: &[Report<'a>]) -> Option<(&'a str, &'a OverviewRespon
 pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     let own = |report: &Report<'a>| {
         let name = report.name;
-        of_member(report, reports).into_iter().map(move |one| (name, one))
+        problems_of_process(report, reports).into_iter().map(move |one| (name, one))
     };
     let mut found = Vec::from_iter(reports.iter().flat_map(own));
     found.extend(replicas::problems(&Vec::from_iter(overviews(reports))));
@@ -91,8 +91,9 @@ pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
 }
 
 /// The problems of the process that sent `report`, refined and extended by comparing it with all `reports`.
-fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
+fn problems_of_process(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let Ok(own) = report.overview else { return Vec::new() };
+    // A member that runs etcd lists no problems, so they are inferred from its status.
     let mut found = if own.lists_problems { own.problems.clone() } else { etcd::problems(own) };
     let leader = leader(reports);
     for one in &mut found {
@@ -101,7 +102,7 @@ fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
         if one.is(Kind::MemberDisconnected)
             && let Some(peer) = reports.iter().find(|peer| peer.name == one.subject && peer.is_up(reports))
         {
-            let cause = dial_failure(peer.views(&[*report])).map(|error| format!(" ({error})"));
+            let cause = dial_failure(peer.peer_entries(&[*report])).map(|error| format!(" ({error})"));
             let from = report.name;
             let to = peer.name;
             let cause = cause.unwrap_or_default();
@@ -120,17 +121,20 @@ fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
                     .to_owned(),
             );
         }
+        // Corrects the problem's subject: for a faulty link, it is the end that has more faulty links.
         subject::assign(report.name, one, reports);
     }
-    let is_scheduled = own.backup.is_some() && !own.is_replica;
-    if let Some((name, _)) = leader.filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
+    let has_backup_url = own.backup.is_some() && !own.is_replica;
+    if let Some((name, _)) = leader.filter(|(_, leader)| has_backup_url && leader.backup.is_none()) {
         let fact = format!("The leader {name} writes no backups, although other members have --backup-url.");
+        // `advise` appends the kind's default next step to the fact, and `about` sets the subject.
         found.push(Kind::BackupMissing.advise(fact).about(name));
     }
+    // The number of certificates on this process's revocation list, if it has one.
     let revoked = own.certificates.as_ref().and_then(|all| all.revoked);
     found.extend(lacks_revocations(revoked, most_revoked(reports)));
-    let alike = overviews(reports).filter(|one| one.is_replica == own.is_replica);
-    found.extend(tenant_disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
+    let same_role = overviews(reports).filter(|one| one.is_replica == own.is_replica);
+    found.extend(tenant_disagreement(own, same_role).map(|text| Kind::TenantRulesDiffer.with(text)));
     found
 }
 
@@ -150,8 +154,8 @@ fn listed(names: &[&str]) -> String {
 }
 
 /// The first connection error in these reports about a peer.
-fn dial_failure<'a>(views: impl Iterator<Item = &'a Peer>) -> Option<&'a str> {
-    views.map(|peer| peer.dial_failure.as_str()).find(|error| !error.is_empty())
+fn dial_failure<'a>(peer_entries: impl Iterator<Item = &'a Peer>) -> Option<&'a str> {
+    peer_entries.map(|peer| peer.dial_failure.as_str()).find(|error| !error.is_empty())
 }
 
 /// The length of the longest revocation list that a member or a replica uses.
@@ -189,6 +193,8 @@ fn tenant_disagreement<'a>(
             .iter()
             .any(|known| (&known.name, &known.prefix, known.quota, &known.user, known.write_rate) == rule)
     };
+    // Only members that have applied the same entries are compared, since a lagging one differs only for a
+    // moment.
     let peers = all.filter(|other| other.applied_index == own.applied_index);
     let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
     Some(format!(
@@ -199,7 +205,8 @@ fn tenant_disagreement<'a>(
 }
 
 impl OverviewResponse {
-    /// Whether the member has a tenant, or keeps history.
+    /// Whether the member has a tenant, or retains compacted history (`--keep-history`). etcd supports
+    /// neither.
     pub fn has_tenancy(&self) -> bool {
         !self.tenants.is_empty() || self.history.as_ref().is_some_and(|history| history.seconds > 0)
     }

@@ -9,6 +9,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use crate::limits::TXN_DEPTH_IN_LOG;
 use crate::raw_text;
 
+/// The type of a field, as far as rewriting needs it.
 #[derive(Clone, Copy)]
 enum Field {
     Number,
@@ -30,13 +31,13 @@ pub(crate) enum Root {
 
 /// The rewritten message. None if etcd cannot decode it either.
 pub(crate) fn rewrite(data: &[u8], root: Root) -> Option<Vec<u8>> {
-    // Each level of a transaction is two messages.
-    message(data, root as usize, 2 * TXN_DEPTH_IN_LOG + 2)
+    // Each level of nested transactions is two messages: a `TxnRequest` and a `RequestOp`.
+    rewrite_message(data, root as usize, 2 * TXN_DEPTH_IN_LOG + 2)
 }
 
 /// Rewrites one message. `kind` is its index in [`MESSAGES`], and `depth` is how many more levels may be
 /// nested in it.
-fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
+fn rewrite_message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
     let mut rewritten = Vec::new();
     while !data.is_empty() {
         let key = varint(&mut data)?;
@@ -44,6 +45,7 @@ fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
         let number = (key >> 3) as u32;
         let wire = key & 7;
         let field = MESSAGES[kind].iter().find(|(known, _)| *known == number).map(|(_, field)| *field);
+        // Wire type 0 is a varint, and 2 is length-delimited.
         let value = match (field, wire) {
             (None, _) => {
                 skip(&mut data, wire)?;
@@ -54,9 +56,11 @@ fn message(mut data: &[u8], kind: usize, depth: usize) -> Option<Vec<u8>> {
                 encode_varint(varint(&mut data)?, &mut rewritten);
                 continue;
             }
-            (Some(Field::Bytes), 2) => delimited(&mut data)?.to_vec(),
-            (Some(Field::Text), 2) => raw_text::escape(delimited(&mut data)?).into_owned().into_bytes(),
-            (Some(Field::Message(inner)), 2) => message(delimited(&mut data)?, inner, depth.checked_sub(1)?)?,
+            (Some(Field::Bytes), 2) => read_delimited(&mut data)?.to_vec(),
+            (Some(Field::Text), 2) => raw_text::escape(read_delimited(&mut data)?).into_owned().into_bytes(),
+            (Some(Field::Message(inner)), 2) => {
+                rewrite_message(read_delimited(&mut data)?, inner, depth.checked_sub(1)?)?
+            }
             (Some(_), _) => return None,
         };
         encode_key(number, WireType::LengthDelimited, &mut rewritten);
@@ -74,7 +78,7 @@ fn skip(data: &mut &[u8], mut wire: u64) -> Option<()> {
         match wire {
             0 => _ = varint(data)?,
             1 => _ = data.split_off(..8)?,
-            2 => _ = delimited(data)?,
+            2 => _ = read_delimited(data)?,
             3 => groups += 1,
             4 => groups = groups.checked_sub(1)?,
             5 => _ = data.split_off(..4)?,
@@ -93,7 +97,7 @@ fn varint(data: &mut &[u8]) -> Option<u64> {
     Some(data.split_off(..length)?.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
 }
 
-fn delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn read_delimited<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(varint(data)?).ok()?;
     data.split_off(..length)
 }

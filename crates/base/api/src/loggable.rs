@@ -164,14 +164,14 @@ fn described<T>(command: &T, describe: impl Fn(&T) -> String) -> String {
 
 fn command(request: &InternalRaftRequest) -> String {
     /// Describes the first of these fields that is set, after its name.
-    macro_rules! first {
+    macro_rules! describe_first_set {
         ($($field:ident: $describe:expr,)+) => {
             $(if let Some(command) = &request.$field {
                 return format!(concat!(stringify!($field), ":<{}>"), described(command, $describe));
             })+
         };
     }
-    first! {
+    describe_first_set! {
         put: put,
         txn: txn,
         range: range,

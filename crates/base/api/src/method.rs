@@ -1,8 +1,8 @@
 //! The table of all RPCs.
 //!
 //! `tests/generated.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and
-//! implements [`UnaryRequest`] for the request types. The rest is one row in `Method::row`. That match has no
-//! wildcard, so an RPC without a row does not compile.
+//! implements [`UnaryRequest`] for the request types. All other properties of an RPC are written by hand, as
+//! one row in `Method::row`. That match has no wildcard, so an RPC without a row does not compile.
 
 use prost::Message;
 
@@ -30,7 +30,8 @@ pub enum MethodKind {
 pub enum Requirement {
     /// Nothing: the client may have no token yet, or the response is public.
     Open,
-    /// The caller is checked against each request, where that is read or applied.
+    /// Nothing is checked in advance. The caller's permissions are checked for each request, by the code that
+    /// serves or applies it.
     PerRequest,
     /// Any user. The keys of the request may need further permissions.
     User,
@@ -44,11 +45,13 @@ pub enum ResponseSize {
     /// The response does not grow with the stored data. It counts against the memory budget only while its
     /// client does not read it.
     Short,
-    /// One page of about a mebibyte, which is reserved before the RPC starts.
+    /// The response is one page of results, of about a mebibyte. That memory is reserved before the RPC
+    /// starts.
     Page,
     /// A list of users, roles or permissions, which is measured and reserved before the RPC starts.
     Names,
-    /// The RPC finds the size itself, and reserves each part before it reads it.
+    /// The response can have any size. The RPC reads the data in parts, and reserves the memory for each part
+    /// first.
     Cursor,
 }
 

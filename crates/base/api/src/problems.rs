@@ -201,8 +201,9 @@ impl Problem {
         Problem { text: format!("{fact} {next_step}"), next_step, ..self }
     }
 
-    /// For a next step that changes a flag: appends that flags belong in `cluster.env`. If the operator
-    /// edited the machine's settings instead, the next `cairn apply` would stop.
+    /// For a next step that changes a flag: appends that flags belong in `cluster.env`. `cairn apply`
+    /// installs the settings from that file on each machine, and stops if it finds that a machine's settings
+    /// were edited by hand.
     #[must_use]
     pub fn by_setting(self) -> Problem {
         let place = "If you set up the cluster with `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
@@ -247,6 +248,7 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
 /// Returns a problem if `used` bytes nearly fill the database's quota. A `quota` of 0 means that there is
 /// none.
 pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
+    // The database warns at the same percentage of its quota as a tenant does.
     (used.saturating_mul(100).checked_div(quota)? >= WARN_PERCENT.unsigned_abs()).then(|| {
         let used = binary_size(used);
         let quota = binary_size(quota);

@@ -106,13 +106,16 @@ commands! {
     DowngradeInfoSet: DowngradeInfoSetRequest = 1302;
 }
 
-/// Cairn's own changes of replicated state are encoded in the field of etcd's lease checkpoints.
+/// A `StateChange` changes replicated state that only Cairn has, such as tenants. It is encoded in the field
+/// of etcd's lease checkpoints, so that an etcd member decodes it as an empty checkpoint.
 impl Command for StateChange {
     const FIELD: u32 = LeaseCheckpointRequest::FIELD;
     // Metrics count state changes as compactions, because nearly all of them carry a client's compaction.
     const OP: Op = Op::Compaction;
 }
 
+/// A `ChangeFence` makes the cluster refuse writes, or accept them again, when a replica is promoted to
+/// replace it.
 impl Command for ChangeFence {
     const FIELD: u32 = 2000;
     const OP: Op = Op::Unknown;
@@ -166,6 +169,8 @@ fn zeros(length: usize) -> Arc<[u8]> {
 /// # Errors
 /// The bytes are not an `InternalRaftRequest`, even for the more lenient decoder of etcd 3.5.
 pub fn decode(data: impl Buf + Clone + AsRef<[u8]>) -> Result<InternalRaftRequest, DecodeError> {
+    // If prost refuses the entry, it is rewritten without unknown fields and with invalid UTF-8 escaped, and
+    // decoded again.
     decode_strictly(data.clone()).or_else(|error| {
         decode_strictly(&lenient::rewrite(data.as_ref(), Root::InternalRaftRequest).ok_or(error)?[..])
     })
@@ -176,6 +181,8 @@ pub fn decode_v2(data: &[u8]) -> Option<Request> {
     Request::decode(&lenient::rewrite(data, Root::V2Request)?[..]).ok()
 }
 
+/// Decodes with prost, except that a transaction may be nested up to [`TXN_DEPTH_IN_LOG`] levels, beyond
+/// prost's own limit.
 fn decode_strictly(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeError> {
     let mut request = InternalRaftRequest::default();
     while data.has_remaining() {

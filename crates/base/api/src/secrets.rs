@@ -11,7 +11,7 @@ pub fn is_secret(flag: &str, value: &str) -> bool {
     ["password", "secret", "jwt-token", "-auth-token"].iter().any(|end| flag.ends_with(end))
         || flag.ends_with("user") && value.contains(':')
         || is_pem(value)
-        || !is_path(value) && (has_user(value) || has_secret_option(value))
+        || !is_file_url(value) && (has_user(value) || has_secret_parameter(value))
 }
 
 /// True if a text contains a certificate or a key in PEM.
@@ -19,7 +19,7 @@ pub fn is_pem(value: &str) -> bool {
     value.contains("-----BEGIN")
 }
 
-fn is_path(url: &str) -> bool {
+fn is_file_url(url: &str) -> bool {
     url.starts_with("file://")
 }
 
@@ -30,7 +30,7 @@ fn has_user(url: &str) -> bool {
 }
 
 /// Whether a URL has a query parameter whose name suggests a secret, and whose value is not a boolean.
-fn has_secret_option(url: &str) -> bool {
+fn has_secret_parameter(url: &str) -> bool {
     let options = url.split_once('?').map_or("", |(_, options)| options).to_ascii_lowercase();
     options.split('&').filter_map(|option| option.split_once('=')).any(|(name, value)| {
         !["true", "false"].contains(&value)
@@ -48,7 +48,7 @@ pub fn place(url: &str) -> String {
     let place = url.split('?').next().unwrap_or(url);
     let (scheme, rest) = place.split_at(place.find("://").map_or(0, |at| at + 3));
     match rest.rsplit_once('@') {
-        Some((_, host)) if !is_path(url) => format!("{scheme}{HIDDEN}@{host}"),
+        Some((_, host)) if !is_file_url(url) => format!("{scheme}{HIDDEN}@{host}"),
         _ => place.to_owned(),
     }
 }
@@ -65,24 +65,26 @@ pub fn in_message(message: &str) -> String {
 
 /// A command line without its secrets.
 pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
-    // `awaiting` is the flag whose value is the next word. The shell splits an unquoted PEM key into several
-    // words, so all words after the start of a key are hidden.
-    let mut awaiting = String::new();
-    let mut follows_key = false;
+    // `pending_flag` is the flag whose value is the next word. The shell splits an unquoted PEM key into
+    // several words, so all words after the start of a key are hidden.
+    let mut pending_flag = String::new();
+    let mut is_after_pem = false;
     let shown = words.into_iter().map(|word| {
-        let flag = std::mem::take(&mut awaiting);
+        let flag = std::mem::take(&mut pending_flag);
         let body = word.trim_start_matches('-');
         let is_flag = body.len() < word.len();
         let text = match body.split_once('=') {
-            _ if follows_key || !flag.is_empty() && is_secret(&flag, "") => HIDDEN.to_owned(),
+            // With an empty value, `is_secret` checks only the flag's name.
+            _ if is_after_pem || !flag.is_empty() && is_secret(&flag, "") => HIDDEN.to_owned(),
+            // `--name=value`. A PEM key also begins with dashes and may contain `=`, but is no flag.
             Some((name, value)) if is_flag && !is_pem(&word[..word.len() - value.len()]) => {
                 [&word[..word.len() - value.len()], shown(name, value)].concat()
             }
             _ => shown(&flag, &word).to_owned(),
         };
-        follows_key |= is_pem(&word);
+        is_after_pem |= is_pem(&word);
         if is_flag && !body.contains('=') {
-            awaiting = body.to_owned();
+            pending_flag = body.to_owned();
         }
         text
     });

@@ -9,11 +9,11 @@ use crate::cairnpb::{Setting, SettingValue, SettingsResponse};
 
 /// The settings that decide whether a request succeeds, so that clients notice a member or a replica with
 /// another value.
-const OF_ALL: [&str; 3] = ["auth-token", "max-request-bytes", "max-txn-ops"];
+const NOTICED_ON_ALL: [&str; 3] = ["auth-token", "max-request-bytes", "max-txn-ops"];
 
 /// The further settings that clients notice on a member. A replica does not use them, or may serve other
 /// clients than the members.
-const OF_MEMBERS: [&str; 8] = [
+const NOTICED_ON_MEMBERS: [&str; 8] = [
     "auth-token-ttl",
     "auto-compaction-retention",
     "client-cert-auth",
@@ -26,7 +26,8 @@ const OF_MEMBERS: [&str; 8] = [
 
 /// The settings of one process that clients can notice, each as `name=value`.
 pub fn noticed_by_clients(settings: &[Setting], is_replica: bool) -> Vec<String> {
-    let is_noticed = |name: &str| OF_ALL.contains(&name) || !is_replica && OF_MEMBERS.contains(&name);
+    let is_noticed =
+        |name: &str| NOTICED_ON_ALL.contains(&name) || !is_replica && NOTICED_ON_MEMBERS.contains(&name);
     let noticed = settings.iter().filter(|setting| is_noticed(&setting.name));
     noticed
         .filter_map(|setting| Some(format!("{}={}", setting.name, setting.values.first()?.value)))
@@ -41,6 +42,7 @@ pub fn compare(responses: Vec<(String, SettingsResponse)>, missing: Vec<String>)
     let mut processes = Vec::new();
     for (process, response) in responses {
         for mut setting in response.settings {
+            // The response of a single process has one value for each setting.
             let Some(SettingValue { value, .. }) = std::mem::take(&mut setting.values).pop() else {
                 continue;
             };
@@ -54,6 +56,8 @@ pub fn compare(responses: Vec<(String, SettingsResponse)>, missing: Vec<String>)
     }
     for setting in merged.values_mut() {
         setting.values.sort_by_key(|one| Reverse(one.processes.len()));
+        // Some settings must have equal values, some must only be set everywhere or nowhere, and the others
+        // may differ.
         setting.differs = match setting.comparison() {
             Comparison::Value => setting.values.len() > 1,
             Comparison::Presence => {

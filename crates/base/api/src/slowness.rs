@@ -62,6 +62,8 @@ pub fn explain(
     }
     all.findings = findings(&all.processes);
     all.summary = summary(&all, &stages);
+    // A finding's `ended` is 0 while it is current, and otherwise the time when it was last seen. Without a
+    // current finding, the cause may be at a process that did not report.
     if !all.missing.is_empty() && all.findings.first().is_none_or(|finding| finding.ended != 0) {
         let names = all.missing.iter().map(|one| one.split_once(": ").map_or(&one[..], |(name, _)| name));
         let names = Vec::from_iter(names).join(", ");
@@ -73,6 +75,7 @@ pub fn explain(
 /// The findings of all windows. One that repeats is listed once, as it was last seen.
 fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
     let mut all: Vec<Finding> = Vec::new();
+    // Each process lists its windows with the newest first.
     for age in 0..processes.iter().map(|process| process.windows.len()).max().unwrap_or(0) {
         let measured = processes
             .iter()
@@ -111,6 +114,8 @@ fn without_port(subject: &str) -> Result<std::net::IpAddr, &str> {
     subject.parse::<std::net::SocketAddr>().map(|address| address.ip()).map_err(|_| subject)
 }
 
+/// One sentence on the first finding, or on why there is none. `stages` has the time that slow requests spent
+/// in each stage, such as the disk or the quorum.
 fn summary(all: &SlowResponse, stages: &Stages) -> String {
     let limit = shown_duration(SLOW_REQUEST.as_secs_f64());
     let slowest = all.requests.first().map_or(0.0, |request| request.seconds);
@@ -129,6 +134,7 @@ fn summary(all: &SlowResponse, stages: &Stages) -> String {
         None => format!(
             "The cause is unknown: no disk, link, CPU or client stands out. The slow requests spent most of \
              their time in the stage \"{}\".",
+            // The name of the stage with the most time.
             stages.ranked()[0].0
         ),
     }
@@ -183,7 +189,8 @@ impl<'a> Window<'a> {
         self.all.iter().any(Measured::is_slow)
     }
 
-    /// Adds a finding, whose text gets a capital first letter.
+    /// Adds a finding: a `cause` such as `disk`, and the `subject` that it is about, such as a member or a
+    /// client. The text gets a capital first letter.
     fn report(&mut self, cause: &str, subject: &str, mut text: String, next_step: &str) {
         if let Some(first) = text.get_mut(..1) {
             first.make_ascii_uppercase();

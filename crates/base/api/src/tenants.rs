@@ -20,7 +20,8 @@ pub const COMPACTION_COUNTER: &[u8] = b"compact_rev_key";
 /// The percentage of its quota at which a tenant is reported.
 pub const WARN_PERCENT: i64 = 80;
 
-/// The key that a tenant's user gets in place of [`COMPACTION_COUNTER`].
+/// The key that replaces [`COMPACTION_COUNTER`] in the requests of a tenant's user, so that each tenant's
+/// kube-apiservers have a counter of their own.
 pub fn compaction_counter(tenant: &str) -> Bytes {
     [COMPACTION_COUNTER, b"/", tenant.as_bytes()].concat().into()
 }
@@ -49,6 +50,7 @@ impl OverviewResponse {
     /// A warning if the tenants can fill the database without exceeding their quotas.
     pub fn quota_warning(&self) -> Option<String> {
         let total = total_quota(&self.tenants);
+        // The database has a quota (0 means none), and it is below the tenants' total.
         (1..total).contains(&self.quota).then(|| {
             format!(
                 "The quotas of the tenants add up to {}, but the database's quota is only {}. Lower the \

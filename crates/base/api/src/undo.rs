@@ -15,7 +15,8 @@ pub fn lock_suffix(lease: i64) -> String {
     format!("/{sign}{:x}", lease.unsigned_abs())
 }
 
-/// The most keys of one revision whose previous values the `Log` RPC reads.
+/// The `Log` RPC reads the previous values of a revision's keys only if the revision changes at most this
+/// many keys.
 pub const MAX_LOGGED_VALUES: usize = 10_000;
 
 /// A value with its `mod_revision`; none if the key does not exist.
@@ -40,6 +41,7 @@ impl PlanSum {
     /// (`restored`). The order of the keys does not matter.
     pub fn add(&mut self, key: &[u8], overwritten: Version<'_>, restored: Version<'_>) {
         self.keys += 1;
+        // The two letters only make the sides hash differently. Changing them would change printed checksums.
         self.overwritten = self.overwritten.wrapping_add(hash(b's', key, overwritten));
         self.restored = self.restored.wrapping_add(hash(b'w', key, restored));
     }

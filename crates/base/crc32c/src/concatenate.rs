@@ -5,11 +5,13 @@
 
 use std::sync::LazyLock;
 
+/// The polynomial 1.
 const ONE: u32 = 1 << 31;
 
 /// The factor for a length of `digit * 256^place` bytes is `POWERS[place][digit]`.
 static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
     let mut powers = [[ONE; 256]; 4];
+    // `unit` is the factor for `256^place` bytes. It begins as x⁸, the factor for one byte.
     let mut unit = ONE >> 8;
     for place in &mut powers {
         for digit in 1..256 {
@@ -26,10 +28,12 @@ pub fn concatenate(first: u32, second: u32, length: u32) -> u32 {
     digits.fold(first, |product, (digit, powers)| multiply(product, powers[usize::from(digit)])) ^ second
 }
 
+/// Multiplies two polynomials modulo the CRC-32C polynomial.
 fn multiply(one: u32, other: u32) -> u32 {
     let terms = (0..32).map(|bit| u64::from(one) * u64::from(other & 1 << bit));
     let product = terms.fold(0, |sum, term| sum ^ term) << 1;
-    // The low half has x³² and above. Its remainder is its checksum without the two inversions.
+    // The low 32 bits of the product hold the terms x³² and above, and must be reduced. A CRC computes
+    // exactly that remainder, once its initial and final inversions are undone.
     (product >> 32) as u32 ^ !crate::crc32c_append(!0, &(product as u32).to_le_bytes())
 }
 

@@ -31,21 +31,21 @@ pub const MIN_WIDTH: usize = 2;
 const WINDOW: Duration = Duration::from_millis(500);
 /// A thread is busy if it polls tasks for this long within one [`WINDOW`]. Waits for the disk count, since
 /// more threads would overlap them. Waits for a core do not count.
-const BUSY: Duration = Duration::from_millis(150);
+const BUSY_TIME: Duration = Duration::from_millis(150);
 
 /// A single poll counts for at most this long, so that a pause of the process is not mistaken for load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
 
 /// How often the width may shrink. It is halved until the last period's load, spread over the remaining
-/// threads, averages at least a quarter of [`BUSY`] per window. So the short peaks of a periodic client keep
-/// no threads in use.
-const PERIOD: Duration = Duration::from_secs(10);
+/// threads, averages at least a quarter of [`BUSY_TIME`] per window. So the short peaks of a periodic client
+/// keep no threads in use.
+const SHRINK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The polls between two moves of a task, after [`Threads::shuffle`].
 const SHUFFLE_POLLS: usize = 16;
 
 thread_local! {
-    static NUMBER: Cell<usize> = const { Cell::new(0) };
+    static THREAD_NUMBER: Cell<usize> = const { Cell::new(0) };
     /// The start of this thread's window, and the time of its polls since.
     static LOAD: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
     /// How long this thread had waited for a core at the end of its last window.
@@ -54,7 +54,7 @@ thread_local! {
 
 /// The number that the calling thread has passed to [`Threads::enter`], or 0 for any other thread.
 pub fn current() -> usize {
-    NUMBER.get()
+    THREAD_NUMBER.get()
 }
 
 /// How long the calling thread has waited for a core since the last call. Zero without `/proc`.
@@ -68,16 +68,19 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A group of threads. Its owner starts each one when it is [needed](Threads::needs).
 pub struct Threads {
     runtimes: Box<[OnceLock<Handle>]>,
-    /// For each thread: for how many calls of [`Threads::probe`] its probe task has been waiting to run.
+    /// For each thread, the number of [`Threads::probe`] calls since a probe task was sent to it that has not
+    /// run yet.
     probes: Box<[Arc<AtomicU64>]>,
     /// The number of threads that have called [`Threads::enter`].
     entered: AtomicUsize,
     width: AtomicUsize,
+    /// Notified when the width grows.
     widened: Notify,
     load_period: Mutex<LoadPeriod>,
     is_shuffled: AtomicBool,
 }
 
+/// The measurements from which the width is adjusted.
 struct LoadPeriod {
     /// When the width was last doubled.
     widened: Instant,
@@ -121,7 +124,7 @@ impl Threads {
 
     /// Adds the calling thread with its runtime. Threads enter in the order of their numbers.
     pub fn enter(&self, number: usize) {
-        NUMBER.set(number);
+        THREAD_NUMBER.set(number);
         self.runtimes[number].get_or_init(Handle::current);
         self.entered.store(number + 1, Relaxed);
     }
@@ -131,7 +134,7 @@ impl Threads {
         let runtime = self.runtimes[self.place(key)].get().cloned().unwrap_or_else(Handle::current);
         runtime.spawn(async move {
             let mut polls = 0;
-            let moves = poll_fn(|context| {
+            let must_move = poll_fn(|context| {
                 let is_shuffled = self.is_shuffled.load(Relaxed);
                 if is_shuffled {
                     polls += 1;
@@ -140,6 +143,7 @@ impl Threads {
                 if self.place(key) != current() {
                     return Poll::Ready(true);
                 }
+                // Polls are timed only if the width can change.
                 let began = (self.runtimes.len() > MIN_WIDTH && !is_shuffled).then(Instant::now);
                 let polled = task.as_mut().poll(context);
                 if let Some(began) = began {
@@ -147,7 +151,7 @@ impl Threads {
                 }
                 polled.map(|()| false)
             });
-            if moves.await {
+            if must_move.await {
                 self.spawn(key, task);
             }
         });
@@ -157,6 +161,8 @@ impl Threads {
     /// which such a task has been waiting. Call it once per tick. It wakes no idle thread.
     pub fn probe(&self) -> u64 {
         let probe = |(runtime, ticks): (&Handle, &Arc<AtomicU64>)| {
+            // tokio increments this count both when the thread parks and when it wakes, so it is odd while
+            // the thread is idle.
             let is_parked = runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
             if is_parked {
                 return 0;
@@ -188,16 +194,17 @@ impl Threads {
         let mut width = self.width.load(Relaxed);
         let period = now - load_period.since;
         load_period.load += load;
-        if period >= PERIOD {
-            let busy = load_period.load.div_duration_f64(period) / BUSY.div_duration_f64(WINDOW);
-            while width > MIN_WIDTH && 4.0 * busy < width as f64 {
+        if period >= SHRINK_PERIOD {
+            // The period's load, as the number of threads that it would keep busy.
+            let busy_threads = load_period.load.div_duration_f64(period) / BUSY_TIME.div_duration_f64(WINDOW);
+            while width > MIN_WIDTH && 4.0 * busy_threads < width as f64 {
                 width = MIN_WIDTH.max(width / 2);
             }
             (load_period.since, load_period.load) = (now, Duration::ZERO);
         }
         // A window that began before the last widening includes tasks that have moved away since, so it must
         // not widen again.
-        let widens = load >= BUSY && start >= load_period.widened;
+        let widens = load >= BUSY_TIME && start >= load_period.widened;
         self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
         if widens {
             load_period.widened = now;

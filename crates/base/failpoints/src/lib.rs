@@ -19,7 +19,7 @@ use terms::{Action, Terms};
 pub const ARMED: bool = cfg!(feature = "armed");
 
 /// The exit status of a Go program that panics.
-const PANICKED: i32 = 2;
+const PANIC_EXIT_STATUS: i32 = 2;
 
 /// All failpoints.
 const NAMES: [&str; 34] = [
@@ -138,7 +138,7 @@ impl Points {
             Some(Action::Panic(text)) => {
                 eprintln!("panic: failpoint panic: {}", text.as_deref().unwrap_or(name));
                 // A panic would end only this thread, and run destructors.
-                std::process::exit(PANICKED);
+                std::process::exit(PANIC_EXIT_STATUS);
             }
         }
         (Duration::ZERO, None)
@@ -170,10 +170,10 @@ impl Points {
                 (200, NAMES.iter().map(|name| format!("{name}={}\n", terms_of(name))).collect())
             }
             "GET" => {
-                let (point, counts) =
+                let (point, wants_count) =
                     name.strip_suffix("/count").map_or((name, false), |point| (point, true));
                 match points().get(point) {
-                    Some(terms) if counts => (200, terms.count().to_string()),
+                    Some(terms) if wants_count => (200, terms.count().to_string()),
                     Some(terms) => (200, format!("{}\n", terms.text())),
                     None => (404, "failed to GET: failpoint: failpoint is disabled\n".to_owned()),
                 }

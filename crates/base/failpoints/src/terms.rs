@@ -77,9 +77,9 @@ impl Terms {
 
     /// Evaluates the terms for one hit of the failpoint, and returns the action to run.
     pub(crate) fn next(&mut self) -> Option<Action> {
-        let due =
+        let chosen =
             self.terms.iter_mut().position(|(conditions, _)| conditions.iter_mut().all(Condition::holds));
-        let action = due.map(|at| self.terms[at].1.clone());
+        let action = chosen.map(|at| self.terms[at].1.clone());
         self.count += u64::from(action.is_some());
         action
     }

@@ -91,16 +91,17 @@ pub fn arguments<R>(path: &[&'static Command<R>], line: &[String]) -> Vec<usize>
     let mut found = Vec::new();
     let mut at = 0;
     while let Some(word) = line.get(at) {
-        let takes_next = |flag: Option<&&Flag>| flag.is_none_or(|flag| !flag.is_switch());
+        // As in cobra, every flag but a boolean one takes the next word as its value, even an unknown flag.
+        let consumes_next_word = |flag: Option<&&Flag>| flag.is_none_or(|flag| !flag.is_switch());
         if word == "--" {
             break;
         } else if let Some(name) = word.strip_prefix("--") {
-            if !name.contains('=') && takes_next(flags.iter().find(|flag| flag.name == name)) {
+            if !name.contains('=') && consumes_next_word(flags.iter().find(|flag| flag.name == name)) {
                 at += 1;
             }
         } else if word.len() == 2 && word.starts_with('-') {
             let letter = word.chars().nth(1);
-            if takes_next(flags.iter().find(|flag| flag.short == letter)) {
+            if consumes_next_word(flags.iter().find(|flag| flag.short == letter)) {
                 at += 1;
             }
         } else if !word.is_empty() && !word.starts_with('-') {
@@ -134,13 +135,14 @@ pub fn help<R>(path: &[&'static Command<R>]) -> String {
 
 /// The usage of the last command in a path.
 pub fn usage<R>(path: &[&'static Command<R>]) -> String {
-    let Some((last, above)) = path.split_last() else { return String::new() };
+    let Some((last, ancestors)) = path.split_last() else { return String::new() };
     let names = path.iter().map(|command| command.name()).collect::<Vec<_>>().join(" ");
     let mut text = "Usage:".to_owned();
     if last.run.is_some() {
-        let above: String = above.iter().map(|command| command.name().to_owned() + " ").collect();
+        let ancestors: String = ancestors.iter().map(|command| command.name().to_owned() + " ").collect();
+        // cobra prints the usage of its command `completion` without `[flags]`.
         let flags = if last.name() == "completion" { "" } else { " [flags]" };
-        text += &format!("\n  {above}{}{flags}", last.usage);
+        text += &format!("\n  {ancestors}{}{flags}", last.usage);
     }
     if !last.below.is_empty() {
         text += &format!("\n  {names} [command]");
@@ -162,8 +164,8 @@ pub fn usage<R>(path: &[&'static Command<R>]) -> String {
         let help = format!("help for {}", last.name());
         text += &format!("\n\nFlags:\n{}", usages(&own, Some(&help)).trim_end());
         // The flags of an ancestor with headings are left out here, as they are in its own help.
-        let above = above.iter().filter(|command| command.groups.is_empty());
-        let inherited: Vec<&Flag> = above.flat_map(|command| command.shared).collect();
+        let ancestors = ancestors.iter().filter(|command| command.groups.is_empty());
+        let inherited: Vec<&Flag> = ancestors.flat_map(|command| command.shared).collect();
         if !inherited.is_empty() {
             text += &format!("\n\nGlobal Flags:\n{}", usages(&inherited, None).trim_end());
         }

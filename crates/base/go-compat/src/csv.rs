@@ -6,7 +6,7 @@
 /// A quote is misplaced or missing. The message is Go's.
 pub fn fields(text: &str) -> Result<Vec<String>, String> {
     let text = text.trim_start_matches(['\r', '\n']);
-    let wrong = |rest: &str, what| {
+    let parse_error = |rest: &str, what| {
         let column = text.len() - rest.len() + 1;
         Err(format!("parse error on line 1, column {column}: {what}"))
     };
@@ -16,12 +16,12 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
         let mut field = String::new();
         if let Some(mut quoted) = rest.strip_prefix('"') {
             loop {
-                let Some((part, behind)) = quoted.split_once('"') else {
-                    return wrong("", r#"extraneous or missing " in quoted-field"#);
+                let Some((part, after_quote)) = quoted.split_once('"') else {
+                    return parse_error("", r#"extraneous or missing " in quoted-field"#);
                 };
                 field += part;
-                let Some(more) = behind.strip_prefix('"') else {
-                    rest = behind;
+                let Some(more) = after_quote.strip_prefix('"') else {
+                    rest = after_quote;
                     break;
                 };
                 field.push('"');
@@ -30,7 +30,7 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
         } else {
             let end = rest.find([',', '\r', '\n']).unwrap_or(rest.len());
             if let Some(quote) = rest[..end].find('"') {
-                return wrong(&rest[quote..], r#"bare " in non-quoted field"#);
+                return parse_error(&rest[quote..], r#"bare " in non-quoted field"#);
             }
             field += &rest[..end];
             rest = &rest[end..];
@@ -39,7 +39,7 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
         match rest.chars().next() {
             Some(',') => rest = &rest[1..],
             None | Some('\r' | '\n') => return Ok(fields),
-            Some(_) => return wrong(rest, r#"extraneous or missing " in quoted-field"#),
+            Some(_) => return parse_error(rest, r#"extraneous or missing " in quoted-field"#),
         }
     }
 }

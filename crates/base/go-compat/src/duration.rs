@@ -91,8 +91,8 @@ fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Re
 fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str), ParseError> {
     let number_ends = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, rest) = text.split_at(number_ends);
-    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    if (whole.is_empty() && part.is_empty()) || part.contains('.') {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return Err(ParseError::Invalid);
     }
     let unit_ends = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
@@ -106,10 +106,10 @@ fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str)
         _ => digits.parse::<i128>().map_err(|_| ParseError::Invalid),
     };
     // Further decimal places are below a nanosecond even for a week, and could overflow.
-    let part = &part[..part.len().min(18)];
-    let scale = 10_i128.pow(part.len() as u32);
+    let fraction = &fraction[..fraction.len().min(18)];
+    let scale = 10_i128.pow(fraction.len() as u32);
     let whole = digits(whole)?.checked_mul(unit);
-    let nanos = whole.and_then(|whole| whole.checked_add(digits(part).ok()? * unit / scale));
+    let nanos = whole.and_then(|whole| whole.checked_add(digits(fraction).ok()? * unit / scale));
     Ok((nanos.ok_or(ParseError::Invalid)?, rest))
 }
 
@@ -143,11 +143,11 @@ pub fn show(nanos: i64) -> String {
 /// `size / unit`, with as many decimal places as needed.
 fn decimal(size: u64, unit: u64) -> String {
     let places = unit.ilog10() as usize;
-    let part = format!("{:0places$}", size % unit);
-    match part.trim_end_matches('0') {
+    let fraction = format!("{:0places$}", size % unit);
+    match fraction.trim_end_matches('0') {
         "" => format!("{}", size / unit),
         _ if places == 0 => format!("{size}"),
-        part => format!("{}.{part}", size / unit),
+        fraction => format!("{}.{fraction}", size / unit),
     }
 }
 

@@ -235,6 +235,8 @@ impl Flags {
     /// # Errors
     /// pflag's message for an invalid value.
     pub fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), FlagError> {
+        // A flag that counts bytes also accepts a size such as `8GiB`, which is converted to a plain number
+        // first.
         let bytes = crate::size::of_flag(flag.name, value).map(|bytes| bytes.to_string());
         let value = bytes.as_deref().unwrap_or(value);
         let invalid = |why| {
@@ -318,7 +320,7 @@ pub fn usages(flags: &[&Flag], help: Option<&str>) -> String {
         let short = flag.short.map_or("    ".to_owned(), |letter| format!("-{letter}, "));
         let kind = flag.kind.name();
         let space = if kind.is_empty() { "" } else { " " };
-        rows.push((flag.name, format!("  {short}--{}{space}{kind}", flag.name), about(flag)));
+        rows.push((flag.name, format!("  {short}--{}{space}{kind}", flag.name), description(flag)));
     }
     if let Some(help) = help {
         rows.push(("help", "  -h, --help".to_owned(), help.to_owned()));
@@ -329,7 +331,7 @@ pub fn usages(flags: &[&Flag], help: Option<&str>) -> String {
 }
 
 /// The description of a flag in the help, with its default unless that is a zero value.
-fn about(flag: &Flag) -> String {
+fn description(flag: &Flag) -> String {
     match (flag.kind, flag.default) {
         (_, "" | "false" | "0s") | (Kind::Int | Kind::Uint | Kind::Uint32, "0") => flag.help.to_owned(),
         (Kind::Text, default) => format!("{} (default {default:?})", flag.help),

@@ -45,9 +45,9 @@ pub fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
         // Test for the start of a multi-byte character. `&` avoids a branch, which binary values would make
         // unpredictable.
         if (byte >= 0xc2) & (next & 0xc0 == 0x80)
-            && let Some(letter) = first_letter(&bytes[read..])
+            && let Some(letter) = first_multibyte_char(&bytes[read..])
         {
-            written += write_letter(letter, &mut room[written..]);
+            written += write_multibyte_char(letter, &mut room[written..]);
             read += letter.len_utf8();
             continue;
         }
@@ -97,13 +97,13 @@ static QUOTED_BYTES: [([u8; 4], u8); 256] = {
 };
 
 /// The character that these bytes begin with, if they begin with a valid one of several bytes.
-fn first_letter(bytes: &[u8]) -> Option<char> {
+fn first_multibyte_char(bytes: &[u8]) -> Option<char> {
     let length = bytes.first()?.leading_ones() as usize;
     str::from_utf8(bytes.get(..length)?).ok()?.chars().next()
 }
 
 /// Writes a character other than ASCII, or its escape. Returns the number of bytes.
-fn write_letter(letter: char, room: &mut [u8]) -> usize {
+fn write_multibyte_char(letter: char, room: &mut [u8]) -> usize {
     if is_printable(letter) {
         return letter.encode_utf8(room).len();
     }
@@ -144,6 +144,7 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                     'x' => (2, 16),
                     'u' => (4, 16),
                     'U' => (8, 16),
+                    // The first octal digit was consumed as `kind`, so step back by one character.
                     '0'..='7' => {
                         rest = &text[text.len() - rest.len() - 1..];
                         (3, 8)
@@ -154,6 +155,7 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                     let code = rest.get(..digits).filter(|digits| !digits.starts_with('+'))?;
                     let code = u32::from_str_radix(code, radix).ok()?;
                     rest = &rest[digits..];
+                    // `\x` and octal escapes stand for a byte, and `\u` and `\U` for a character.
                     if digits < 4 {
                         bytes.push(u8::try_from(code).ok()?);
                     } else {
@@ -220,7 +222,7 @@ pub fn int(text: &str, base: u32) -> Result<i64, NumberError> {
         _ => (false, text),
     };
     let failed = |cause| NumberError { function: "ParseInt", text: text.to_owned(), cause };
-    let size = digits_of(digits, base).map_err(failed)?;
+    let size = parse_magnitude(digits, base).map_err(failed)?;
     let value = if negative { -i128::from(size) } else { i128::from(size) };
     i64::try_from(value).map_err(|_| failed(RANGE))
 }
@@ -230,13 +232,19 @@ pub fn int(text: &str, base: u32) -> Result<i64, NumberError> {
 /// # Errors
 /// Go's message.
 pub fn uint(text: &str, base: u32) -> Result<u64, NumberError> {
-    digits_of(text, base).map_err(|cause| NumberError { function: "ParseUint", text: text.to_owned(), cause })
+    parse_magnitude(text, base).map_err(|cause| NumberError {
+        function: "ParseUint",
+        text: text.to_owned(),
+        cause,
+    })
 }
 
 const SYNTAX: &str = "invalid syntax";
 const RANGE: &str = "value out of range";
 
-fn digits_of(text: &str, base: u32) -> Result<u64, &'static str> {
+/// Parses a number without a sign. With base 0, a prefix selects the base, and underscores may separate
+/// digits.
+fn parse_magnitude(text: &str, base: u32) -> Result<u64, &'static str> {
     let lower = text.to_ascii_lowercase();
     let (base, digits) = match lower.as_bytes() {
         _ if base != 0 => (base, lower.clone()),

@@ -51,16 +51,16 @@ pub fn to_clean_path<B>(request: &Request<B>) -> Option<Response<Bytes>> {
 /// The normalized form of a path; `None` if it is normalized already.
 fn clean_path(path: &str) -> Option<String> {
     let rest = path.strip_prefix('/')?;
-    let dots = |part: &str| part.replace("%2e", ".").replace("%2E", ".");
-    let is_odd = |part: &str| part.is_empty() || matches!(dots(part).as_str(), "." | "..");
+    let decode_dots = |part: &str| part.replace("%2e", ".").replace("%2E", ".");
+    let needs_cleaning = |part: &str| part.is_empty() || matches!(decode_dots(part).as_str(), "." | "..");
     // A slash at the end is kept.
     let (parts, end) = rest.strip_suffix('/').map_or((rest, ""), |parts| (parts, "/"));
-    if rest.is_empty() || !parts.split('/').any(is_odd) {
+    if rest.is_empty() || !parts.split('/').any(needs_cleaning) {
         return None;
     }
     let mut clean = Vec::new();
     for part in parts.split('/') {
-        match dots(part).as_str() {
+        match decode_dots(part).as_str() {
             "" | "." => {}
             ".." => _ = clean.pop(),
             _ => clean.push(part),

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 /// The character for byte 0.
-const FIRST: u32 = 0x10_ff00;
+const FIRST_STAND_IN: u32 = 0x10_ff00;
 /// In UTF-8, each of the 256 characters begins with this byte.
 const FIRST_BYTE: u8 = 0xf4;
 
@@ -18,12 +18,14 @@ pub fn of(bytes: &[u8]) -> String {
         return text.to_owned();
     }
     let mut text = String::new();
-    let stand_in = |byte: &u8| char::from_u32(FIRST + u32::from(*byte));
+    let stand_in = |byte: &u8| char::from_u32(FIRST_STAND_IN + u32::from(*byte));
     for chunk in bytes.utf8_chunks() {
         for letter in chunk.valid().chars() {
-            if u32::from(letter) < FIRST {
+            if u32::from(letter) < FIRST_STAND_IN {
                 text.push(letter);
             } else {
+                // A character that is itself one of the 256 is mapped byte by byte, so that it survives the
+                // round trip.
                 text.extend(letter.to_string().as_bytes().iter().filter_map(stand_in));
             }
         }
@@ -45,7 +47,7 @@ pub(crate) fn write_bytes(text: &str, bytes: &mut Vec<u8>) {
         return bytes.extend_from_slice(text.as_bytes());
     }
     for letter in text.chars() {
-        match u32::from(letter).checked_sub(FIRST).and_then(|byte| u8::try_from(byte).ok()) {
+        match u32::from(letter).checked_sub(FIRST_STAND_IN).and_then(|byte| u8::try_from(byte).ok()) {
             Some(byte) => bytes.push(byte),
             None => bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
         }

@@ -21,6 +21,8 @@ const MAX_DEPTH: usize = 32;
 
 /// The API version, the kind and the encoded object in an envelope. None if it is damaged or names no kind.
 pub(crate) fn envelope(bytes: &[u8]) -> Option<(&str, &str, &[u8])> {
+    // Field 1 is the `TypeMeta`, with the API version and the kind in its fields 1 and 2. Field 2 is the
+    // object.
     let envelope = wire::fields(bytes)?;
     let type_meta = wire::fields(wire::bytes(&envelope, 1))?;
     let api_version = str::from_utf8(wire::bytes(&type_meta, 1)).ok()?;
@@ -51,7 +53,8 @@ fn message(bytes: &[u8], schema: &[Field], depth: usize) -> Option<Map<String, V
     let mut object = Map::new();
     for (number, values) in by_number {
         let field = schema.iter().find(|field| field.number == number);
-        match field.and_then(|field| Some((field, known(field, &values, depth + 1)?))) {
+        match field.and_then(|field| Some((field, decode_field(field, &values, depth + 1)?))) {
+            // A field without a name is inlined: its fields become those of the parent.
             Some((field, Value::Object(inlined))) if field.name.is_empty() => {
                 for (name, value) in inlined {
                     // Numbers of unknown fields could collide with those of the parent.
@@ -63,8 +66,8 @@ fn message(bytes: &[u8], schema: &[Field], depth: usize) -> Option<Map<String, V
             Some((field, value)) => _ = object.insert(field.name.to_owned(), value),
             None => {
                 let value = match values[..] {
-                    [one] => guess(one, depth + 1),
-                    _ => values.iter().map(|value| guess(*value, depth + 1)).collect(),
+                    [one] => guess_value(one, depth + 1),
+                    _ => values.iter().map(|value| guess_value(*value, depth + 1)).collect(),
                 };
                 object.insert(number.to_string(), value);
             }
@@ -74,17 +77,17 @@ fn message(bytes: &[u8], schema: &[Field], depth: usize) -> Option<Map<String, V
 }
 
 /// The value of a field of the schema; None if the encoding does not match.
-fn known(field: &Field, values: &[Wire<'_>], depth: usize) -> Option<Value> {
+fn decode_field(field: &Field, values: &[Wire<'_>], depth: usize) -> Option<Value> {
     match (field.shape, values) {
-        (Shape::One, &[one]) => typed(field.kind, one, depth),
+        (Shape::One, &[one]) => decode_value(field.kind, one, depth),
         (Shape::One, _) => None,
-        (Shape::List, _) => values.iter().map(|value| typed(field.kind, *value, depth)).collect(),
+        (Shape::List, _) => values.iter().map(|value| decode_value(field.kind, *value, depth)).collect(),
         (Shape::Map, _) => {
             let entry = |value: &Wire<'_>| {
                 let Wire::Bytes(entry) = value else { return None };
                 let entry = wire::fields(entry)?;
                 let key = str::from_utf8(wire::bytes(&entry, 1)).ok()?.to_owned();
-                Some((key, typed(field.kind, Wire::Bytes(wire::bytes(&entry, 2)), depth)?))
+                Some((key, decode_value(field.kind, Wire::Bytes(wire::bytes(&entry, 2)), depth)?))
             };
             values.iter().map(entry).collect::<Option<Map<_, _>>>().map(Value::Object)
         }
@@ -92,7 +95,7 @@ fn known(field: &Field, values: &[Wire<'_>], depth: usize) -> Option<Value> {
 }
 
 /// Converts one encoded value of a known type. `None` if the encoding does not match the type.
-fn typed(kind: Type, value: Wire<'_>, depth: usize) -> Option<Value> {
+fn decode_value(kind: Type, value: Wire<'_>, depth: usize) -> Option<Value> {
     let text = |bytes: &[u8]| str::from_utf8(bytes).ok().map(Value::from);
     let bytes = match (kind, value) {
         (Type::Int, Wire::Number(number)) => return Some(number.cast_signed().into()),
@@ -107,6 +110,7 @@ fn typed(kind: Type, value: Wire<'_>, depth: usize) -> Option<Value> {
         Type::Time => time(bytes, SecondsFormat::Secs),
         Type::MicroTime => time(bytes, SecondsFormat::Micros),
         Type::Quantity => text(wire::bytes(&wire::fields(bytes)?, 1)),
+        // Field 1 selects the type, field 2 is the number, and field 3 the string.
         Type::IntOrString => {
             let fields = wire::fields(bytes)?;
             let is_string = wire::number(&fields, 1) == 1;
@@ -116,9 +120,10 @@ fn typed(kind: Type, value: Wire<'_>, depth: usize) -> Option<Value> {
             [] => Some(Value::Null),
             json => Some(serde_json::from_slice(json).unwrap_or_else(|_| base64(json))),
         },
-        Type::Strings => {
-            wire::fields(bytes)?.into_iter().map(|(_, item)| typed(Type::String, item, depth)).collect()
-        }
+        Type::Strings => wire::fields(bytes)?
+            .into_iter()
+            .map(|(_, item)| decode_value(Type::String, item, depth))
+            .collect(),
         Type::Message((section, name)) => {
             message(bytes, schema::message(section, name)?, depth).map(Value::Object)
         }
@@ -136,7 +141,7 @@ fn time(bytes: &[u8], precision: SecondsFormat) -> Option<Value> {
 }
 
 /// A value of unknown type: text, a message or base64, whichever fits first.
-fn guess(value: Wire<'_>, depth: usize) -> Value {
+fn guess_value(value: Wire<'_>, depth: usize) -> Value {
     let bytes = match value {
         Wire::Number(number) => return number.cast_signed().into(),
         Wire::Bytes(bytes) => bytes,

@@ -11,6 +11,7 @@ use crate::{Container, Path, ROOT, Show, Stored, compression, metadata, render, 
 /// If libyaml reads another object from the output, or if the output depends on the contents of a Secret.
 pub fn object(input: &[u8]) {
     check(input);
+    // Wrap the input in a compression frame with a valid checksum, so that it reaches the decompressor.
     if let Some((algorithm, body)) = input.split_at_checked(1) {
         let head = [compression::MAGIC, algorithm].concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), body);
@@ -50,6 +51,7 @@ fn check(value: &[u8]) {
     }
 }
 
+/// Whether the YAML node with the ID `node` equals `expected`. The root has the ID 1.
 fn is_same(document: &Document, node: i32, expected: &Value) -> bool {
     let same = |node, expected: &Value| is_same(document, node, expected);
     match (&document.get_node(node).expect("a node").data, expected) {

@@ -36,7 +36,7 @@ const SHORT_NAMES: &str = "all=cronjobs all=daemonsets all=deployments all=horiz
 const LEASES: [&str; 3] = ["leases", "masterleases", "peerserverleases"];
 
 /// The resources that are recognized below any root, each with the number of parts that follow it in a key.
-const ANYWHERE: [(&str, usize); 5] =
+const FOUND_BELOW_ANY_ROOT: [(&str, usize); 5] =
     [("leases", 2), ("events", 2), ("masterleases", 1), ("peerserverleases", 1), ("namespaces", 1)];
 
 /// The parts of an object's key.
@@ -58,9 +58,9 @@ impl<'a> Path<'a> {
     /// Splits a key. None unless it is below `root`, which ends with a slash, and has a resource.
     pub fn parse(root: &[u8], key: &'a [u8]) -> Option<Path<'a>> {
         let below = str::from_utf8(key.strip_prefix(root)?).ok()?;
-        let renamed =
+        let special_folder =
             FOLDERS.iter().find_map(|(folder, resource)| Some((*resource, below.strip_prefix(folder)?)));
-        let (group, (resource, rest)) = match renamed.or(below.split_once('/'))? {
+        let (group, (resource, rest)) = match special_folder.or(below.split_once('/'))? {
             (group, rest) if group.contains('.') => (group, rest.split_once('/')?),
             built_in => ("", built_in),
         };
@@ -71,17 +71,19 @@ impl<'a> Path<'a> {
     /// Like [`Path::parse`], but it also finds a Lease, an Event or a Namespace below another root, if the
     /// API server has written its value.
     pub fn find(root: &[u8], key: &'a [u8], value: &[u8]) -> Option<Path<'a>> {
-        let given = Path::parse(root, key);
+        let below_given_root = Path::parse(root, key);
         // Object names have no slash. If the parsed name has one, the real root is longer than `root`.
-        if given.is_some_and(|path| !path.name.contains('/')) {
-            return given;
+        if below_given_root.is_some_and(|path| !path.name.contains('/')) {
+            return below_given_root;
         }
         let mut from_the_end = key.rsplitn(4, |byte| *byte == b'/');
         let parts: [Option<&[u8]>; 3] = std::array::from_fn(|_| from_the_end.next());
-        let by_its_end = |(resource, following): &(&str, usize)| {
+        // If the resource's name is at its place near the end of the key, everything before it is taken as
+        // the root.
+        let parse_from_end = |(resource, following): &(&str, usize)| {
             parts[*following].filter(|folder| *folder == resource.as_bytes())?;
-            let above = key.rsplitn(following + 2, |byte| *byte == b'/').nth(following + 1)?;
-            let path = Path::parse(&key[..=above.len()], key)?;
+            let before_resource = key.rsplitn(following + 2, |byte| *byte == b'/').nth(following + 1)?;
+            let path = Path::parse(&key[..=before_resource.len()], key)?;
             let version = match Stored::parse(value)? {
                 Stored::Object(object) => object.get("apiVersion").and_then(Value::as_str).map(str::to_owned),
                 Stored::Encrypted(_) | Stored::Damaged(_) => None,
@@ -89,17 +91,18 @@ impl<'a> Path<'a> {
             // A custom resource can have the same plural. It is recognized by its API group, which precedes
             // the plural in the key.
             let group = version.as_deref().and_then(|version| version.split_once('/'));
-            let is_custom = group.is_some_and(|(group, _)| above.ends_with(format!("/{group}").as_bytes()));
+            let is_custom =
+                group.is_some_and(|(group, _)| before_resource.ends_with(format!("/{group}").as_bytes()));
             (!is_custom).then_some(path)
         };
-        ANYWHERE.iter().find_map(by_its_end).or(given)
+        FOUND_BELOW_ANY_ROOT.iter().find_map(parse_from_end).or(below_given_root)
     }
 
     /// The prefix of all objects of this resource.
     pub fn folder(&self) -> Vec<u8> {
         let folder = match FOLDERS.iter().find(|(_, resource)| *resource == self.resource) {
             _ if !self.group.is_empty() => format!("{}/{}/", self.group, self.resource),
-            Some((renamed, _)) => (*renamed).to_owned(),
+            Some((special_folder, _)) => (*special_folder).to_owned(),
             None => format!("{}/", self.resource),
         };
         [self.root, folder.as_bytes()].concat()
@@ -134,12 +137,14 @@ impl<'a> Path<'a> {
             None if kind.ends_with(['s', 'x']) || kind.ends_with("ch") || kind.ends_with("sh") => kind + "es",
             None => kind + "s",
         };
-        let renamed = FOLDERS.iter().find(|(_, resource)| *resource == plural);
+        let special_folder = FOLDERS.iter().find(|(_, resource)| *resource == plural);
+        // A group with a dot may be that of a custom resource, whose keys include it. So the keys with and
+        // without the group are returned.
         let group = owner.api_version.split_once('/').filter(|(group, _)| group.contains('.'));
         let custom = group.map(|(group, _)| format!("{group}/{plural}/"));
         let folders = custom
             .into_iter()
-            .chain([renamed.map_or(format!("{plural}/"), |(folder, _)| (*folder).to_owned())]);
+            .chain([special_folder.map_or(format!("{plural}/"), |(folder, _)| (*folder).to_owned())]);
         let names = [format!("{}/{}", self.namespace, owner.name), owner.name.clone()];
         let keys = folders.flat_map(|folder| {
             names.clone().map(|name| [self.root, folder.as_bytes(), name.as_bytes()].concat())

@@ -188,6 +188,8 @@ impl<'a> Stored<'a> {
         };
         let Some(object) = object else { return mask::may_be_secret(value).then_some(Self::Damaged(value)) };
         let has = |name, is: fn(&Value) -> bool| object.get(name).is_some_and(is);
+        // Other clients store JSON too, so JSON counts as a Kubernetes object only if it has metadata.
+        // Anything of the kind Secret counts, so that it is masked.
         let is_object = has("apiVersion", Value::is_string)
             && has("kind", Value::is_string)
             && (has("metadata", Value::is_object) || value.starts_with(decode::MAGIC));
@@ -195,6 +197,7 @@ impl<'a> Stored<'a> {
         is_object.then_some(Self::Object(object))
     }
 
+    /// Renders this value. Hidden contents that differ from those of `previous` are marked as changed.
     fn render(self, previous: Option<&Self>, show: Show) -> Option<Rendered> {
         let mut object = match self {
             Self::Object(object) => object,
@@ -202,6 +205,7 @@ impl<'a> Stored<'a> {
                 let provider = bytes.iter().take(20).take_while(|byte| byte.is_ascii_alphanumeric());
                 let provider: String = provider.copied().map(char::from).collect();
                 let has_changed = matches!(previous, Some(Self::Encrypted(old)) if *old != bytes);
+                // The text is such as `120 bytes, changed`.
                 let size = mask::describe(bytes.len(), has_changed);
                 let yaml = format!("# Encrypted by the Kubernetes API server with {provider} ({size})\n");
                 return Some(Rendered { yaml, has_secrets: false });

@@ -10,7 +10,8 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// The name prefixes of the annotations that are shown. Any other annotation can be a copy of the data, which
 /// deployment tools keep.
-const HARMLESS: [&str; 3] = ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
+const HARMLESS_ANNOTATIONS: [&str; 3] =
+    ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
 
 pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
     object.get("kind").is_some_and(|kind| kind == "Secret")
@@ -58,12 +59,14 @@ pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<Stri
 fn hide_annotations(annotations: &mut Value, previous: Option<&Value>) {
     let Value::Object(entries) = annotations else { return hide(annotations, previous, false) };
     for (name, value) in entries {
-        if !HARMLESS.iter().any(|start| name.starts_with(start)) {
+        if !HARMLESS_ANNOTATIONS.iter().any(|start| name.starts_with(start)) {
             hide(value, previous.and_then(|previous| previous.get(name)), false);
         }
     }
 }
 
+/// Replaces a value by its size, which for base64 is the decoded size, and marks it if it differs from
+/// `previous`.
 fn hide(value: &mut Value, previous: Option<&Value>, is_base64: bool) {
     let size = match &*value {
         Value::String(text) if is_base64 => {

@@ -56,6 +56,7 @@ fn of_protobuf(envelope: &[u8]) -> Option<Metadata> {
         Owner { uid, api_version, kind, name }
     };
     Some(Metadata {
+        // In `ObjectMeta`, 5 is `uid`, 13 `ownerReferences`, and 9 `deletionTimestamp`.
         uid: text(&metadata, 5),
         owners: messages(&metadata, 13).filter_map(wire::fields).map(owner).collect(),
         // Go encodes the zero time as an empty message.
@@ -63,6 +64,7 @@ fn of_protobuf(envelope: &[u8]) -> Option<Metadata> {
     })
 }
 
+/// The contents of every occurrence of the field with the number `wanted`.
 fn messages<'a>(fields: &[(u32, Wire<'a>)], wanted: u32) -> impl Iterator<Item = &'a [u8]> {
     fields.iter().filter_map(move |field| match field {
         (number, Wire::Bytes(bytes)) if *number == wanted => Some(*bytes),
@@ -71,6 +73,7 @@ fn messages<'a>(fields: &[(u32, Wire<'a>)], wanted: u32) -> impl Iterator<Item =
 }
 
 fn of_json(value: &[u8]) -> Option<Metadata> {
+    // The two unused fields make parsing fail for JSON that is not a Kubernetes object.
     #[derive(Deserialize)]
     struct Object {
         #[serde(rename = "apiVersion")]

@@ -80,6 +80,7 @@ fn scalar(out: &mut String, value: &Value, indent: usize) {
     out.push('\n');
 }
 
+/// Whether a text has several lines, and a literal block (`|` or `|-`) can hold it exactly.
 fn fits_block(text: &str) -> bool {
     text.contains('\n')
         && !text.starts_with([' ', '\t', '\n'])
@@ -106,8 +107,9 @@ fn string(out: &mut String, text: &str) {
     out.push('"');
 }
 
+/// Whether YAML reads this text as the same string without quotes.
 fn is_plain(text: &str) -> bool {
-    const WORDS: [&str; 17] = [
+    const SPECIAL_WORDS: [&str; 17] = [
         "", "~", "null", "true", "false", "yes", "no", "y", "n", "on", "off", ".inf", "-.inf", "+.inf",
         ".nan", "<<", "=",
     ];
@@ -117,7 +119,7 @@ fn is_plain(text: &str) -> bool {
         || text.starts_with("---")
         || text.starts_with("...");
     !starts_with_syntax
-        && !WORDS.iter().any(|word| word.eq_ignore_ascii_case(text))
+        && !SPECIAL_WORDS.iter().any(|word| word.eq_ignore_ascii_case(text))
         && !is_number_or_date(text)
         && !text.ends_with([' ', ':'])
         && !text.contains(": ")

@@ -57,6 +57,7 @@ pub fn advise(file: &File, advice: Advice) {
 /// position.
 pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     let data = fs::seek(file, SeekFrom::Data(part.start));
+    // `ENXIO` means that there is no data after the offset.
     let is_hole = data.map_or_else(|error| error == Errno::NXIO, |data| data >= part.end);
     let has = |at| preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT).is_ok();
     is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
@@ -87,6 +88,7 @@ fn file_system(file: &File) -> u32 {
 pub fn devices_of(file: &File) -> Vec<OsString> {
     let kind = file_system(file);
     if DISKLESS_FILE_SYSTEMS.contains(&kind) {
+        // Such a file system has no device, so its magic number serves as the name.
         return vec![kind.to_string().into()];
     }
     let device = file.metadata().map_or(0, |found| found.dev());
@@ -103,9 +105,9 @@ pub(crate) fn devices_below(device: &Path) -> Vec<OsString> {
     parts.flat_map(|part| devices_below(&part.path())).chain(device.file_name().map(Into::into)).collect()
 }
 
-/// Removes a file. If no process has it open under this name, returns it open for writing, so that the caller
-/// can safely truncate or reuse it. `scratch` is an empty directory in the same file system, which is removed
-/// too. After an error, the file is at `path`, in `scratch` or removed.
+/// Removes the file at `path`. If no process has the file open through that path, also returns a handle for
+/// writing, so that the caller can safely truncate or reuse it. `scratch` is an empty directory in the same
+/// file system, which is removed too. After an error, the file is at `path`, in `scratch` or removed.
 ///
 /// To detect readers, the file is moved into a new directory, which is then deleted. inotify reports that
 /// deletion only once no file in the directory is open. Each call first verifies this behavior with a handle
@@ -122,10 +124,13 @@ pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> 
     std::fs::create_dir(&watched)?;
     let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, &watched, inotify::WatchFlags::DELETE_SELF)?;
+    // The returned handle is opened through a link outside the watched directory, so that it does not count
+    // as a reader.
     std::fs::hard_link(path, &link)?;
     let file = File::options().write(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&link)?;
     std::fs::rename(path, watched.join("file"))?;
     std::fs::remove_dir_all(scratch)?;
+    // `ioctl_fionread` returns the bytes of pending inotify events.
     let sees_readers = ioctl_fionread(&events)? == 0;
     drop(reader);
     Ok((sees_readers && ioctl_fionread(&events)? > 0).then_some(file))

@@ -1,8 +1,9 @@
 //! Reads a file on threads that must not wait for the disk.
 //!
 //! Linux can refuse a read that is not in the page cache (`RWF_NOWAIT`). But some file systems do not support
-//! that, such as overlayfs and tmpfs, and even a refusal blocks while the device's queue is full. So after a
-//! read that has blocked, this module refuses all reads for a hundred times as long as that read lasted.
+//! that, such as overlayfs and tmpfs, and even a read that Linux refuses can block first, while the device's
+//! queue is full. So after a read that has blocked, this module refuses all reads for a hundred times as long
+//! as that read lasted.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -12,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-/// A read that lasts this long has waited, either for the disk or only for a core. [`has_fetched`] decides
-/// which.
+/// A read that lasts this long has waited, either for the disk or only for a core. [`has_read_from_disk`]
+/// decides which.
 const SLOW: Duration = Duration::from_micros(500);
 
 /// A read that lasts this long always counts as a wait for the disk, since the kernel's I/O counters miss
@@ -29,7 +30,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 pub struct CachedFile {
     file: File,
     /// Whether the file system can refuse a read.
-    can_refuse: AtomicBool,
+    supports_nowait: AtomicBool,
     opened: Instant,
     /// Until when reads are refused, in microseconds since `opened`.
     paused_until: AtomicU64,
@@ -40,7 +41,7 @@ impl CachedFile {
     /// update can wait for the file system's journal.
     pub fn new(file: File) -> CachedFile {
         crate::keep_access_time(&file);
-        CachedFile { file, can_refuse: true.into(), opened: Instant::now(), paused_until: 0.into() }
+        CachedFile { file, supports_nowait: true.into(), opened: Instant::now(), paused_until: 0.into() }
     }
 
     /// Fills `out` from `offset`. Returns false if the read could block, or has failed. The caller then
@@ -48,12 +49,12 @@ impl CachedFile {
     pub fn read(&self, offset: u64, out: &mut [u8]) -> bool {
         self.unless_paused(
             || self.opened.elapsed(),
-            has_fetched,
+            has_read_from_disk,
             || {
-                if self.can_refuse.load(Relaxed) {
+                if self.supports_nowait.load(Relaxed) {
                     match crate::read_cached(&self.file, offset, out) {
                         Err(error) if error.kind() == ErrorKind::Unsupported => {
-                            self.can_refuse.store(false, Relaxed)
+                            self.supports_nowait.store(false, Relaxed)
                         }
                         read => return read.is_ok_and(|length| length == out.len()),
                     }
@@ -64,11 +65,11 @@ impl CachedFile {
     }
 
     /// Runs `read` unless reads are paused, and begins a pause if it has waited for the disk. Tests replace
-    /// `now` and `has_fetched`.
+    /// `now` and `has_read_from_disk`.
     fn unless_paused(
         &self,
         now: impl Fn() -> Duration,
-        has_fetched: impl FnOnce() -> bool,
+        has_read_from_disk: impl FnOnce() -> bool,
         read: impl FnOnce() -> bool,
     ) -> bool {
         let began = now();
@@ -77,7 +78,7 @@ impl CachedFile {
         }
         let is_read = read();
         let took = now() - began;
-        if took >= VERY_SLOW || took >= SLOW && has_fetched() {
+        if took >= VERY_SLOW || took >= SLOW && has_read_from_disk() {
             let until = began + took + (took * PAUSE_FACTOR).min(LONGEST_PAUSE);
             self.paused_until.fetch_max(until.as_micros() as u64, Relaxed);
         }
@@ -86,13 +87,13 @@ impl CachedFile {
 }
 
 /// Whether this thread has read from a disk since the last call. True if the system does not report that.
-fn has_fetched() -> bool {
+fn has_read_from_disk() -> bool {
     thread_local! {
-        static FETCHED: Cell<u64> = const { Cell::new(0) };
+        static DISK_BYTES_READ: Cell<u64> = const { Cell::new(0) };
     }
     let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
     let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
-    bytes.is_none_or(|bytes| FETCHED.replace(bytes) != bytes)
+    bytes.is_none_or(|bytes| DISK_BYTES_READ.replace(bytes) != bytes)
 }
 
 #[cfg(test)]
@@ -104,7 +105,7 @@ mod tests {
     #[test]
     fn disk_waits_pause_reads_and_cpu_waits_do_not() {
         let micros = Duration::from_micros;
-        for (took, has_fetched, is_paused) in
+        for (took, has_read_from_disk, is_paused) in
             [(20, true, false), (5_000, false, false), (5_000, true, true), (200_000, false, true)]
         {
             let file = CachedFile::new(tempfile::tempfile().unwrap());
@@ -115,7 +116,7 @@ mod tests {
                     now.set(now.get() + micros(took));
                     true
                 };
-                match file.unless_paused(|| now.get(), || has_fetched, read) {
+                match file.unless_paused(|| now.get(), || has_read_from_disk, read) {
                     true => waited += micros(took),
                     false => now.set(now.get() + micros(10_000)),
                 }

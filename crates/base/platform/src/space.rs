@@ -18,15 +18,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::StatVfs;
 
 /// The most bytes between two measurements.
-const STEP: u64 = 1 << 20;
+const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 
-static SPARES_ROOT_BLOCKS: AtomicBool = AtomicBool::new(false);
+static EXCLUDES_ROOT_BLOCKS: AtomicBool = AtomicBool::new(false);
 
 /// Makes every [`SpaceGuard`] of this process treat the blocks that ext4 reserves for root as unavailable. A
-/// running member needs that: the reported number includes some blocks that not even root can use, so a copy
-/// that relies on them can fill the disk.
+/// running member needs that: ext4's count of these blocks includes some that not even root can use. A large
+/// file that relied on them could fill the disk, and the member would exit.
 pub fn spare_root_blocks() {
-    SPARES_ROOT_BLOCKS.store(true, Ordering::Relaxed);
+    EXCLUDES_ROOT_BLOCKS.store(true, Ordering::Relaxed);
 }
 
 /// The free bytes in `directory`; `None` if the file system does not report them.
@@ -45,7 +45,7 @@ fn occupies_length(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|disk| EXT4_XFS_AND_TMPFS.contains(&disk.f_type.into()))
 }
 
-fn stopped(free: u64, detail: &str) -> io::Error {
+fn storage_full_error(free: u64, detail: &str) -> io::Error {
     let why =
         format!("No space left on device: stopped writing with {free} bytes of free disk space{detail}");
     io::Error::new(io::ErrorKind::StorageFull, why)
@@ -69,7 +69,8 @@ pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
     let disk = directory_of(file).map_or_else(|| rustix::fs::fstatvfs(file), rustix::fs::statvfs);
     available(disk.map(|mut disk| {
-        if !SPARES_ROOT_BLOCKS.load(Ordering::Relaxed) && rustix::process::geteuid().is_root() && is_ext4() {
+        if !EXCLUDES_ROOT_BLOCKS.load(Ordering::Relaxed) && rustix::process::geteuid().is_root() && is_ext4()
+        {
             disk.f_bavail = disk.f_bfree;
         }
         disk
@@ -80,9 +81,11 @@ pub(crate) fn room(file: &File) -> Option<u64> {
 #[derive(Debug)]
 pub struct SpaceGuard {
     file: File,
+    /// The bytes that must stay free.
     reserve: u64,
     /// The bytes that may be written before the next measurement.
     credit: u64,
+    /// The bytes that were admitted since the last sync. The reported free space may not reflect them yet.
     unsynced: u64,
 }
 
@@ -113,7 +116,7 @@ impl SpaceGuard {
         let needed = self.reserve.saturating_add(if occupies_length(&self.file) { bytes } else { 0 });
         match room(&self.file) {
             Some(free) if free < needed => {
-                Err(stopped(free, &format!(", since at least {needed} bytes are needed")))
+                Err(storage_full_error(free, &format!(", since at least {needed} bytes are needed")))
             }
             _ => Ok(()),
         }
@@ -124,9 +127,10 @@ impl SpaceGuard {
         let bytes = bytes as u64;
         while self.credit < bytes {
             let free = room(&self.file).unwrap_or(u64::MAX);
-            self.credit = free.saturating_sub(self.reserve + self.unsynced).min(STEP.max(bytes));
+            self.credit =
+                free.saturating_sub(self.reserve + self.unsynced).min(MEASURE_EVERY_BYTES.max(bytes));
             if self.credit < bytes && self.unsynced == 0 {
-                return Err(stopped(free, ""));
+                return Err(storage_full_error(free, ""));
             } else if self.credit < bytes {
                 // Sync and measure again: until then, the free space may or may not reflect the unsynced
                 // bytes.

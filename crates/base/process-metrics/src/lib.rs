@@ -92,6 +92,7 @@ impl Stat {
     /// Parses the fields after the command's name, which may contain blanks and parentheses.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.rsplit_once(')')?.1.split_ascii_whitespace().collect();
+        // The indexes count from the field after the name: 11 and 12 are the user and the system time.
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
         Some(Self {
             cpu_ticks: number(11)? + number(12)?,

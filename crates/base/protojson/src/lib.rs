@@ -109,6 +109,8 @@ impl Object {
                         self.write_field(field, take(wire_type, &mut packed)?, out)?;
                     }
                 }
+                // A default value is left out, unless it is an element of a list or its field tracks
+                // presence.
                 (Wire::Number(0) | Wire::Delimited([]), _) if !field.keeps_default => {}
                 _ => self.write_field(field, value, out)?,
             }
@@ -141,6 +143,8 @@ impl Object {
         self.fields.iter().find(|field| field.number == number)
     }
 
+    /// Writes what precedes a value of `field`: a comma within a list, or else the end of the previous field
+    /// and this field's name.
     fn write_name(&mut self, field: &'static Field, out: &mut Vec<u8>) {
         match self.last.replace(field) {
             Some(last) if last.is_list && last.number == field.number => return out.push(b','),

@@ -14,10 +14,10 @@ use prost_reflect::prost_types::{
 
 /// A field that etcd adds only in 3.8, as (message, field). It is never written, because JSON readers, unlike
 /// protobuf readers, refuse unknown fields.
-const LATER: (&str, &str) = ("etcdserverpb.ResponseHeader", "leader_id");
+const FIELD_OF_ETCD_3_8: (&str, &str) = ("etcdserverpb.ResponseHeader", "leader_id");
 
 /// The fields that `--hex` applies to.
-const IDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
+const ID_FIELDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
 
 /// The full name and the fields of each message, sorted by name.
 static MESSAGES: LazyLock<Vec<(String, Vec<Field>)>> = LazyLock::new(|| {
@@ -119,7 +119,8 @@ impl<'a> Declarations<'a> {
     }
 
     fn fields(&self, message: &Message<'_>) -> Vec<Field> {
-        let written = message.fields.iter().filter(|field| (message.name.as_str(), field.name()) != LATER);
+        let written =
+            message.fields.iter().filter(|field| (message.name.as_str(), field.name()) != FIELD_OF_ETCD_3_8);
         let fields = written.map(|field| {
             let is_list = field.label() == Label::Repeated;
             let has_presence =
@@ -130,7 +131,7 @@ impl<'a> Declarations<'a> {
                 kind: self.kind(field),
                 is_list,
                 keeps_default: is_list || has_presence,
-                is_id: IDS.contains(&field.name()),
+                is_id: ID_FIELDS.contains(&field.name()),
             }
         });
         fields.collect()

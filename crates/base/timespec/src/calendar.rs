@@ -23,6 +23,7 @@ pub(crate) fn read(text: &str) -> Option<Written> {
     let (day, rest) = day(text);
     let rest = rest.trim_start();
     let rest = rest.strip_prefix("at ").unwrap_or(rest);
+    // The zone begins with `z`, `utc`, `gmt` or a sign.
     let (clock, zone) = rest.split_at(rest.find(['z', 'u', 'g', '+', '-']).unwrap_or(rest.len()));
     let clock = match (clock.trim(), &day) {
         ("", Day::Latest) => return None,
@@ -42,6 +43,7 @@ fn day(text: &str) -> (Day, &str) {
     }
     // Require a year of four digits, since two digits could also be a day.
     match NaiveDate::parse_and_remainder(text, "%Y-%m-%d") {
+        // A `t` may separate the date from the time, as in RFC 3339.
         Ok((date, rest)) if text.find('-') == Some(4) && !rest.starts_with(['-', '+']) => {
             (Day::Date(date), rest.strip_prefix('t').unwrap_or(rest))
         }

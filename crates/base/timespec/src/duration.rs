@@ -16,6 +16,7 @@ pub(crate) fn ago(text: &str) -> Option<i64> {
         let (number, after) = split_while(rest, |letter| letter.is_ascii_digit() || letter == '.');
         let (unit, after) = split_while(after.trim_start(), char::is_alphabetic);
         let unit = Some(symbol(unit)).filter(|unit| !unit.is_empty())?;
+        // This parses Go's durations, and also the units `d` and `w`.
         nanos += parse_with_days(&format!("{number}{unit}"))?;
         rest = after.trim_start();
     }

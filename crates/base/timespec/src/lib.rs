@@ -110,8 +110,8 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
     let today = wall_clock(now, zone(now)).date();
     let yesterday = today.pred_opt().unwrap_or(today);
     let is_relative = !matches!(day, Day::Date(_));
-    let on = |date: chrono::NaiveDate| instants(date.and_time(clock), zone, is_relative);
-    let has_passed = || match on(today).first() {
+    let instants_on = |date: chrono::NaiveDate| instants(date.and_time(clock), zone, is_relative);
+    let has_passed = || match instants_on(today).first() {
         Some(first) => first.seconds <= now,
         None => clock <= wall_clock(now, zone(now)).time(),
     };
@@ -121,7 +121,7 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
         Day::Latest if has_passed() => today,
         Day::Latest | Day::Yesterday => yesterday,
     };
-    match on(date)[..] {
+    match instants_on(date)[..] {
         [] => Err(Error::Skipped(text.to_owned())),
         [time] => Ok(time),
         [first, second, ..] => Err(Error::Ambiguous(first, second)),
@@ -133,6 +133,7 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
 fn instants(shown: NaiveDateTime, zone: Zone<'_>, is_relative: bool) -> Vec<Time> {
     let as_utc = shown.and_utc().timestamp();
     let nanos = shown.and_utc().timestamp_subsec_nanos();
+    // The offsets of a day earlier and a day later cover both sides of any change of the clocks.
     let mut offsets = vec![zone(as_utc - DAY), zone(as_utc + DAY)];
     offsets.dedup();
     let time = |offset| Time { seconds: as_utc - i64::from(offset), nanos, offset, is_relative };

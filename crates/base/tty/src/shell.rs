@@ -6,6 +6,8 @@ use std::path::Path;
 /// terminal acts on.
 pub fn word(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
+        // `one_line` changes a text only if it has characters that need escaping. Such a text needs the form
+        // `$'…'`.
         Ok(text) if crate::one_line(text) == text => portable(text),
         _ => {
             let escaped = |byte: &u8| {

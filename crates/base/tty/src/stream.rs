@@ -33,6 +33,7 @@ pub fn stderr() -> Stream<io::Stderr> {
 pub struct Stream<T> {
     to: T,
     is_terminal: bool,
+    /// Whether control characters and invalid UTF-8 are escaped.
     escapes: bool,
 }
 
@@ -49,7 +50,7 @@ impl<T: Write + AsFd> Stream<T> {
 
     /// Whether the stream is a terminal that supports escape sequences.
     pub fn is_screen(&self) -> bool {
-        self.is_terminal && knows_escapes(std::env::var_os("TERM").as_deref())
+        self.is_terminal && supports_escapes(std::env::var_os("TERM").as_deref())
     }
 
     /// Whether the stream supports colours, and the user has not turned them off.
@@ -68,7 +69,7 @@ impl<T: Write + AsFd> Stream<T> {
     pub fn error(&mut self, message: &str) {
         let label = if self.has_colours() { crate::painted("31", "Error:") } else { "Error:".to_owned() };
         let message = if self.escapes { printable(message.as_bytes()) } else { message.to_owned() };
-        let _ = self.control(&format!("{label} {message}\n"));
+        let _ = self.write_raw(&format!("{label} {message}\n"));
     }
 
     /// Replaces the last line of a terminal. An empty text erases the line. Errors are ignored, and a pipe
@@ -76,7 +77,7 @@ impl<T: Write + AsFd> Stream<T> {
     pub fn progress(&mut self, text: &str) {
         if self.is_terminal {
             let erase = if self.is_screen() { "\x1b[K" } else { "" };
-            let _ = self.control(&format!("\r{erase}{}", printable(text.as_bytes())));
+            let _ = self.write_raw(&format!("\r{erase}{}", printable(text.as_bytes())));
         }
     }
 
@@ -85,7 +86,7 @@ impl<T: Write + AsFd> Stream<T> {
     /// # Errors
     /// The stream is closed.
     pub fn clear(&mut self) -> io::Result<()> {
-        self.control("\x1b[2J")
+        self.write_raw("\x1b[2J")
     }
 
     /// Replaces the screen's contents without flicker: moves the cursor home, overwrites each line, and
@@ -94,11 +95,11 @@ impl<T: Write + AsFd> Stream<T> {
     /// # Errors
     /// The stream is closed.
     pub fn redraw(&mut self, page: &str) -> io::Result<()> {
-        self.control(&format!("\x1b[H{}\x1b[J", printable(page.as_bytes()).replace('\n', "\x1b[K\n")))
+        self.write_raw(&format!("\x1b[H{}\x1b[J", printable(page.as_bytes()).replace('\n', "\x1b[K\n")))
     }
 
     /// Writes text without escaping it, and flushes.
-    fn control(&mut self, text: &str) -> io::Result<()> {
+    fn write_raw(&mut self, text: &str) -> io::Result<()> {
         self.to.write_all(text.as_bytes()).and_then(|()| self.to.flush())
     }
 }
@@ -123,7 +124,7 @@ impl<T: AsFd> AsFd for Stream<T> {
 }
 
 /// Whether a terminal with this `TERM` supports escape sequences. Editors and build tools set it to `dumb`.
-fn knows_escapes(term: Option<&OsStr>) -> bool {
+fn supports_escapes(term: Option<&OsStr>) -> bool {
     term.is_some_and(|term| !term.is_empty() && term != "dumb")
 }
 
@@ -133,9 +134,9 @@ mod tests {
 
     #[test]
     fn colours_need_a_terminal_with_escape_sequences() {
-        assert!(knows_escapes(Some(OsStr::new("xterm-256color"))));
+        assert!(supports_escapes(Some(OsStr::new("xterm-256color"))));
         for term in [None, Some(""), Some("dumb")] {
-            assert!(!knows_escapes(term.map(OsStr::new)), "{term:?}");
+            assert!(!supports_escapes(term.map(OsStr::new)), "{term:?}");
         }
     }
 }

@@ -78,6 +78,7 @@ pub(crate) fn open(output: &str, level: AccessLevel) -> Result<Option<AccessLog>
         began: Instant::now(),
     });
     let writer = Writer { target, loss: Arc::clone(&loss) };
+    // The access log gets no line about dropped lines, since `Loss` reports them in the server log.
     let queue = Queue::start(vec![Box::new(writer)], QUEUE_BYTES, |_| String::new());
     if QUEUE.set(queue).is_err() {
         return Err("the access log was opened twice".to_owned());
@@ -148,6 +149,7 @@ impl Object {
                 OperationKind::Put => "put",
                 OperationKind::Delete => "delete",
                 OperationKind::Watch => "watch",
+                // The request names this key, but has executed no operation on it.
                 OperationKind::Named => "",
             },
         );
@@ -272,6 +274,7 @@ impl Target {
         if id(std::fs::metadata(&*path)) == id(file.metadata()) {
             return;
         }
+        // If the path could not be opened the last time either, do not wait again.
         let until = Instant::now() + if *is_detached { Duration::ZERO } else { wait };
         let opened = loop {
             match OpenOptions::new().append(true).open(&*path) {

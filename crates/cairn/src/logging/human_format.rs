@@ -70,6 +70,7 @@ fn assemble(
     let fields = if fields.is_empty() { String::new() } else { format!("  {}", fields.join(" ")) };
     // The fields are omitted unless a name and a few letters of its value fit.
     let fields = if left < 12 { String::new() } else { cut(&fields, left).0 };
+    // The ANSI codes for dim, green, yellow and bold red.
     let colour = match level {
         Level::Debug => "2",
         Level::Info => "32",
@@ -80,6 +81,8 @@ fn assemble(
     format!("{} {} {message}{}\n", paint("2", time), paint(colour, &level), paint("2", &fields))
 }
 
+/// Formats `name=value`. A text is quoted only if it is empty or ambiguous. `one_line` escapes control
+/// characters.
 fn field(name: &str, value: &Value) -> String {
     let value = match value {
         Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => one_line(text),

@@ -108,6 +108,7 @@ impl<'a> Head<'a> {
                 rest.split_once("\"caller\":\"").and_then(|(_, rest)| rest.split('"').next()),
             ),
             None => {
+                // The console format has the time, the level and the caller in its first columns.
                 let mut columns = line.split('\t').skip(1);
                 (columns.next(), columns.next())
             }

@@ -31,12 +31,13 @@ pub(super) struct Line {
     format: Format,
     level: Level,
     at: SystemTime,
+    /// The formatted level, time and caller, which precede the message.
     head: String,
     message: String,
     /// The fields, as JSON without the braces.
     fields: String,
     /// The fields, if the line has the human-readable format.
-    plain: Vec<(String, Value)>,
+    unformatted_fields: Vec<(String, Value)>,
 }
 
 impl Line {
@@ -52,7 +53,15 @@ impl Line {
             Format::Console => format!("{time}\t{name}\t{caller}\t"),
             Format::HumanReadable { .. } => String::new(),
         };
-        Line { format, level, at, head, message: String::new(), fields: String::new(), plain: Vec::new() }
+        Line {
+            format,
+            level,
+            at,
+            head,
+            message: String::new(),
+            fields: String::new(),
+            unformatted_fields: Vec::new(),
+        }
     }
 
     /// Sets the message.
@@ -75,7 +84,7 @@ impl Line {
         let (colon, comma) = match self.format {
             Format::Json => (":", ","),
             Format::Console => (": ", ", "),
-            Format::HumanReadable { .. } => return self.plain.push((name.to_owned(), value)),
+            Format::HumanReadable { .. } => return self.unformatted_fields.push((name.to_owned(), value)),
         };
         if !self.fields.is_empty() {
             self.fields.push_str(comma);
@@ -95,7 +104,7 @@ impl Line {
 
     /// The complete line, with its newline.
     pub(super) fn end(self) -> String {
-        let Line { format, level, at, mut head, message, fields, plain } = self;
+        let Line { format, level, at, mut head, message, fields, unformatted_fields } = self;
         match format {
             Format::Json => {
                 head.push_str(&json(&message));
@@ -113,7 +122,7 @@ impl Line {
                 head.push('\n');
             }
             Format::HumanReadable { is_coloured } => {
-                return human_format::line(level, at, &message, &plain, is_coloured);
+                return human_format::line(level, at, &message, &unformatted_fields, is_coloured);
             }
         }
         head

@@ -15,11 +15,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The queue of the log.
 pub(crate) struct Queue {
     shared: Arc<Shared>,
+    /// The most bytes of lines that are queued.
     limit: usize,
 }
 
 struct Shared {
     state: Mutex<State>,
+    /// Notified when the queue gets its first line, and after each write.
     changed: Condvar,
 }
 
@@ -92,6 +94,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The loop of the writing thread. Never returns.
     fn write(&self, mut outputs: Vec<Box<dyn Write + Send>>, report_dropped: impl Fn(u64) -> String) {
         let mut state = self.lock();
         loop {

@@ -51,8 +51,8 @@ impl Rotating {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let full = Names::of(&self.path).unused(SystemTime::now(), self.rules.local_time);
-        match fs::rename(&self.path, &full) {
+        let rotated = Names::of(&self.path).unused(SystemTime::now(), self.rules.local_time);
+        match fs::rename(&self.path, &rotated) {
             // The file was removed, so there is nothing to keep.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
@@ -61,7 +61,7 @@ impl Rotating {
         match append(&self.path, mode) {
             Ok(file) => (self.file, self.size) = (file, 0),
             Err(error) => {
-                let _ = fs::rename(&full, &self.path);
+                let _ = fs::rename(&rotated, &self.path);
                 return Err(error);
             }
         }
@@ -77,17 +77,19 @@ impl Write for Rotating {
     /// Writes as many whole lines as fit into the file, and at least one.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let room = |size: u64| self.rules.max_bytes.saturating_sub(size);
-        let mut take = whole_lines(bytes, room(self.size));
-        if take == 0 && self.size > 0 {
-            take = whole_lines(bytes, room(0));
+        let mut byte_count = whole_lines(bytes, room(self.size));
+        // No whole line fits, so begin a new file.
+        if byte_count == 0 && self.size > 0 {
+            byte_count = whole_lines(bytes, room(0));
             if self.rotate().is_err() {
-                take = 0;
+                byte_count = 0;
             }
         }
-        if take == 0 {
-            take = bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
+        // The line is larger than a file, or the rotation has failed. Write one line regardless of the limit.
+        if byte_count == 0 {
+            byte_count = bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
         }
-        let written = self.file.write(&bytes[..take])?;
+        let written = self.file.write(&bytes[..byte_count])?;
         self.size += written as u64;
         Ok(written)
     }
@@ -135,6 +137,7 @@ impl Names {
             let at = timestamp(now + Duration::from_millis(millis), local_time);
             self.directory.join(format!("{}{at}{}", self.prefix, self.suffix))
         };
+        // If the name is taken, advance its time by a millisecond at a time.
         (0..1000).map(name).find(|path| !taken(path)).unwrap_or_else(|| name(0))
     }
 
@@ -178,7 +181,7 @@ fn clean_up(path: &Path, rules: &Rules, now: SystemTime) {
     let names = Names::of(path);
     let here = if names.directory.as_os_str().is_empty() { Path::new(".") } else { &names.directory };
     let Ok(entries) = fs::read_dir(here) else { return };
-    let mut full: Vec<(String, PathBuf)> = entries
+    let mut rotated: Vec<(String, PathBuf)> = entries
         .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
         .filter_map(|entry| {
@@ -186,19 +189,20 @@ fn clean_up(path: &Path, rules: &Rules, now: SystemTime) {
         })
         .collect();
     // Newest first.
-    full.sort_by(|a, b| b.cmp(a));
-    let too_old = rules
+    rotated.sort_by(|a, b| b.cmp(a));
+    // The timestamp before which files are removed. Timestamps are compared as text.
+    let oldest_kept = rules
         .max_days
         .and_then(|days| now.checked_sub(DAY.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX))))
         .map(|oldest| timestamp(oldest.max(SystemTime::UNIX_EPOCH), rules.local_time));
     let mut kept: Vec<String> = Vec::new();
-    for (at, path) in full {
+    for (at, path) in rotated {
         // A file that is being compressed has two names and counts once.
         if kept.last() != Some(&at) {
             kept.push(at.clone());
         }
         let too_many = rules.max_files.is_some_and(|most| kept.len() as u64 > most);
-        if too_many || too_old.as_ref().is_some_and(|oldest| at < *oldest) {
+        if too_many || oldest_kept.as_ref().is_some_and(|oldest| at < *oldest) {
             let _ = fs::remove_file(&path);
         } else if rules.compress && path.extension().is_none_or(|extension| extension != "gz") {
             let _ = compress(&path);

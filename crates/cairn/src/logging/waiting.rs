@@ -19,6 +19,7 @@ pub(crate) fn reason() -> String {
     last.unwrap_or_else(|| "starting".to_owned())
 }
 
+/// If `event` reports a wait, remembers its text and sends it to systemd.
 pub(super) fn observe(event: &Event<'_>) {
     let mut wait = Wait(None);
     event.record(&mut wait);

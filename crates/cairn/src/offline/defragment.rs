@@ -22,6 +22,7 @@ pub fn defragment(
     let options = backend::Options { compresses, ..backend::Options::sequential() };
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.file().disk_bytes();
+    // Progress is counted in rows, and converted to the same share of the file's bytes.
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
     // `None` keeps no disk space in reserve: defragmenting is the remedy for a full disk, and root may use
     // the file system's reserved blocks.

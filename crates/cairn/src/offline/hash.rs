@@ -52,6 +52,7 @@ fn hash(reader: &mut Reader<impl Read + Seek>, revision: i64) -> Result<HashKv, 
     let mut current_revision = compact_revision.max(1);
     reader.for_each(rows::BUCKET, |name, record| {
         let (at, _) = rows::revision(name)?;
+        // Only checks that the record can be decoded.
         rows::key(name, record)?;
         current_revision = current_revision.max(at.main);
         if at.main <= last && (at.main > compact_revision || kept.next_if_eq(&at).is_some()) {
@@ -84,6 +85,7 @@ fn kept(
     last: i64,
     compact_revision: i64,
 ) -> Result<(bool, Vec<Revision>), Error> {
+    // The history was never compacted.
     if compact_revision < 0 {
         return Ok((false, Vec::new()));
     }
@@ -96,6 +98,8 @@ fn kept(
         Ok::<_, Error>(Vec::from_iter(keys.0.into_values()))
     };
     let mut kept = live_at(last)?;
+    // With no live key, the hash depends on which rows the compaction has left, so equal histories may give
+    // different hashes.
     let is_ambiguous = compact_revision > 0 && kept.is_empty();
     if kept.is_empty() {
         kept = live_at(compact_revision)?;

@@ -21,6 +21,8 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     let backups = member.backup.as_ref().expect("the flag is refused without --backup-url");
     let report = |reason: &str| tracing::info!(reason, "waiting for the restore");
     let store = Store { report, ..backups.store() };
+    // This machine's view of the other machines, by which the choice checks that the old cluster is not
+    // running.
     let machine = EmptyMachine::new(member);
     let Some(chosen) = store.unattended(&machine).await? else { return Ok(false) };
     let choice = &chosen.choice;
@@ -35,13 +37,17 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
         ..Restore::default()
     };
     let scratch = RestoreScratch::new(&options)?;
+    // Move aside what a failed first start has left, and check that the destination is free.
     super::restore::set_aside_unused(&member.dir())?;
     super::make_room(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
     let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
+    // Check that the old cluster has not returned during the replay.
     store.confirm(&chosen, &machine).await?;
+    // Log why the state may not be the expected one.
     let found = choice.report_caveats(found);
     report(&format!("writing {}", described(found.moment)));
+    // Raise the revision and the term above all that clients may have seen.
     options.continue_from(&found, backup::default_bump(found.moment.revision, found.highest_revision));
     let restored = super::restore(&options, &mut |_, _, _| {})?;
     tracing::warn!(

@@ -80,10 +80,12 @@ impl Restore {
         Ok(found)
     }
 
+    /// The directories of the new member.
     fn place(&self) -> DataDir {
         DataDir::new(&self.data_dir, self.wal_dir.as_deref())
     }
 
+    /// The options of the new member's store.
     fn store(&self) -> backend::Options {
         backend::Options { compresses: self.compresses, ..backend::Options::sequential() }
     }
@@ -102,6 +104,7 @@ impl Restore {
 /// A directory for scratch files on the file system of the new member.
 pub(crate) struct RestoreScratch {
     dir: Workspace,
+    /// A guard that makes SIGINT and SIGTERM empty the directory before the process exits.
     _emptied_on_signals: Unfinished,
 }
 
@@ -162,9 +165,11 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
             return restore_database(options, progress);
         }
         kind::check(&options.snapshot, &file)?;
+        // A stopped etcd member's database may lack writes that are only in its WAL.
         migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     }
 
+    // The member is built in working directories beside the destination, which `commit` renames.
     let staged = options.place().stage_restore()?;
     let workspaces = staged.workspaces().iter();
     let _emptied_on_signals =
@@ -248,6 +253,7 @@ pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
 /// Sets aside what a failed first start has left, and checks that nothing else is where the member will be.
 pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     let place = options.place();
+    // No member has run here: `member` is empty, or has only the database of a failed first start.
     let is_unused =
         |found: Listing| found.contents().is_vacant() && (found.member.is_empty() || place.has_database());
     if server::listing(&place).is_ok_and(is_unused) {

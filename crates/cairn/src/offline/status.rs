@@ -34,6 +34,7 @@ pub fn status(path: &Path, progress: Progress<'_>) -> Result<Status, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
     if kind::is_cairn_database(&file) {
+        // Convert the store to a temporary snapshot file, and report the status of that file.
         let scratch = temporary::directory()?;
         return status(&migrate::rescue(path, None, scratch.path())?.snapshot, progress);
     }

@@ -169,6 +169,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
         });
     }
+    // From here on, SIGINT and SIGTERM remove the unfinished files.
     ctl::cleanup::on_signals()?;
     let scratch = RestoreScratch::new(&options)?;
     let (source, found) = block_on(async || {
@@ -206,9 +207,11 @@ fn bump(call: &Call, found: &RestorePoint) -> u64 {
     bump
 }
 
+/// `cairn backup save`: writes a state to a snapshot file, or to standard output for `-`.
 fn save(call: &Call) -> Result<String, Failure> {
     let (scratch, to) = match argument(call)? {
         "-" => {
+            // Refuse to write binary data to a terminal.
             ctl::require_redirection()?;
             let scratch = temporary::directory()?;
             let file = scratch.path().join("snapshot.db");
@@ -367,6 +370,7 @@ fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
     }
 }
 
+/// Returns a line for each name, which begins with `what`.
 fn each(what: &str, names: &[String]) -> String {
     if names.is_empty() {
         return "there is nothing to remove\n".to_owned();
@@ -374,6 +378,7 @@ fn each(what: &str, names: &[String]) -> String {
     names.iter().map(|name| format!("{what} {name}\n")).collect()
 }
 
+/// Opens the directory or bucket of the backups, with the keys and the cluster that the flags name.
 fn store(call: &Call) -> Result<Store, Failure> {
     let url = match (arguments(call)?.1, call.flags.text("backup-url")) {
         (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
@@ -401,6 +406,7 @@ async fn archive(store: &Store, call: &Call) -> Result<Archive, Failure> {
 /// Returns the command's own argument, if its usage has one, and the URL, which may come before or after it.
 fn arguments(call: &Call) -> Result<(&str, Option<&str>), Failure> {
     let is_url = |word: &str| word.contains("://");
+    // In a usage text, ` <` begins a required argument, while the optional URL is written `[<url>]`.
     match (call.command().usage.contains(" <"), &call.args[..]) {
         (false, []) => Ok(("", None)),
         (false, [url]) => Ok(("", Some(url))),
@@ -411,6 +417,7 @@ fn arguments(call: &Call) -> Result<(&str, Option<&str>), Failure> {
     }
 }
 
+/// The command's own argument, which is not the URL.
 fn argument(call: &Call) -> Result<&str, Failure> {
     Ok(arguments(call)?.0)
 }

@@ -17,6 +17,7 @@ pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(
 /// apply only to the commands that work on files; see [`ctl::inherited`].
 pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
+    // The commands that connect to a cluster, followed by those that work on files.
     let tables = ctl::CLIENTS
         .into_iter()
         .flatten()
@@ -53,6 +54,7 @@ pub(super) static ETCDCTL_FILES: LazyLock<Command> = LazyLock::new(|| {
         .iter()
         .copied()
         .chain(connection_flags().map(|flag| Flag { is_hidden: true, ..*flag }));
+    // The first command of etcdutl is `snapshot`.
     Command { shared: Vec::from_iter(shared).leak(), below: &ETCDUTL.below[..1], ..*ETCDUTL }
 });
 
@@ -72,9 +74,12 @@ pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
         for command in path[path.len() - 1].below {
             let path = [path, &[command]].concat();
             let is_proxy = proxy::COMMANDS.iter().any(|proxy| proxy.name == command.name());
+            // List the commands that do something themselves. A proxy runs only through its subcommand
+            // `start`.
             if command.below.is_empty() || command.run.is_some() && !is_proxy {
                 all.push(path.clone());
             }
+            // Only the root of another program, such as `ctl`, has groups of its own.
             if command.groups.is_empty() {
                 add(&path, all);
             }

@@ -50,12 +50,15 @@ fn command() -> Command {
 
 /// A command with the flags that it accepts, and the commands below it.
 fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -> Command {
+    // Such a command passes its arguments to another program's tree, which `described` converts for clap as a
+    // whole.
     if matches!(command.run, Some(Run::Program)) {
         return described(command);
     }
     let path = [above, &[command]].concat();
     // A command's own flag hides an inherited one, and clap adds `--help` itself.
     let mut seen = BTreeSet::from(["help"]);
+    // All flags that the command accepts: its own, and those of the commands above it.
     let flags = known(&ctl::inherited(&path)).into_iter().filter(|flag| seen.insert(flag.name));
     Command::new(command.name())
         .about(command.short)

@@ -24,8 +24,8 @@ pub(super) fn confirm(call: &Call, names: &[String]) -> Result<(), Failure> {
         return Ok(());
     }
     eprint!("Delete? [y/N] ");
-    let mut answer = String::new();
-    match io::stdin().read_line(&mut answer).map(|_| answer.trim().to_lowercase()).as_deref() {
+    let mut reply = String::new();
+    match io::stdin().read_line(&mut reply).map(|_| reply.trim().to_lowercase()).as_deref() {
         Ok("y" | "yes") => Ok(()),
         _ => Err(Failure::from("nothing was deleted".to_owned())),
     }

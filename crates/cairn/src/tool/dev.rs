@@ -106,7 +106,9 @@ fn run(call: &Call) -> Result<String, Failure> {
     if call.flags.is_set("verbose") {
         logging::start(&logging::Options::default())?;
     }
+    // The cluster's data need not survive this process.
     platform::make_files_throwaway();
+    // Raise the limit of open files, and check that it is high enough.
     open_files::limits(admission::MemoryLimit::Auto)?;
     let members = usize::try_from(call.flags.uint("members")).unwrap_or(usize::MAX);
     let failed = |error: io::Error| Failure::from(format!("cannot start: {error}"));

@@ -47,6 +47,7 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
 
 /// Prints a warning if `file` is a compressed store, whose data are about to be written without compression.
 pub(super) fn warn_of_decompression(file: &Path, compresses: bool) {
+    // The footprint has the sizes of the store's data with and without compression.
     if let Some(warning) = backend::footprint::Footprint::read(file).and_then(|data| data.warning(compresses))
     {
         eprintln!("warning: {warning}");

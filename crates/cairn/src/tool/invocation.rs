@@ -40,6 +40,8 @@ impl Invocation {
 }
 
 fn action(program: Program, line: &[String]) -> Action {
+    // `names_first` moves a command's names before its flags, and returns `None` if the line names no
+    // command. `OWN` is Cairn's tree without etcdctl's commands.
     let (root, words): (&Command, _) = match program {
         Program::Etcdctl => return etcdctl(line),
         Program::Etcdutl => {
@@ -61,6 +63,7 @@ fn action(program: Program, line: &[String]) -> Action {
 /// `snapshot restore`. They are in a separate tree, so that they appear in no help and make no abbreviation
 /// ambiguous.
 fn etcdctl(line: &[String]) -> Action {
+    // Whether the words select a command that can run in the tree `root`, and not just a family.
     let runs = |root, line: &[String]| find(root, line).0.last().is_some_and(|last| last.run.is_some());
     match names_first(&ETCDCTL_FILES, line) {
         Some(words) if runs(&*ETCDCTL_FILES, &words) && !runs(&ETCDCTL, line) => {

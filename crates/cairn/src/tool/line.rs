@@ -38,6 +38,7 @@ fn subcommand(family: &'static Command, word: &str) -> Option<&'static Command> 
     let mut own =
         family.below.iter().filter(|below| below.name().starts_with(word) && !ctl::is_etcdctl_alias(below));
     let own = own.next().filter(|_| own.next().is_none() && !word.is_empty());
+    // `find` returns the path of commands that the words select, beginning with `family`.
     find(family, &[word.to_owned()]).0.get(1).copied().or(own)
 }
 
@@ -48,6 +49,7 @@ pub(super) fn with_help_flag(line: &[String]) -> Vec<String> {
     names.cloned().chain(["--help".to_owned()]).collect()
 }
 
+/// Whether the command passes the rest of the line to another program, as `ctl` and `util` do.
 fn is_program(command: &Command) -> bool {
     matches!(command.run, Some(Run::Program))
 }

@@ -97,6 +97,7 @@ pub(super) fn page() -> String {
     page + TAIL
 }
 
+/// Appends the entry of a server flag.
 fn describe(page: &mut String, flag: &Flag) {
     let value = match flag.kind {
         Kind::Bool => String::new(),
@@ -117,6 +118,7 @@ fn describe(page: &mut String, flag: &Flag) {
     }
 }
 
+/// Appends the section of the command at the end of `path`.
 fn command(page: &mut String, path: &[&'static Command]) {
     let path = ctl::inherited(path);
     let Some((command, above)) = path.split_last() else { return };
@@ -126,6 +128,7 @@ fn command(page: &mut String, path: &[&'static Command]) {
     above.iter().skip(1).for_each(|family| arguments(page, family.shared));
 }
 
+/// Appends the entries of a command's flags.
 fn arguments(page: &mut String, flags: &[go_compat::flags::Flag]) {
     for flag in flags.iter().filter(|flag| !flag.is_hidden) {
         let help = roff(flag.help.trim_end_matches('.'));

@@ -71,6 +71,8 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
     } else {
         Directories::of_command(to, "", "").map_err(|error| error.to_string())?.data
     };
+    // These flags export a member without a quorum although it is fenced against writes, or keeps history
+    // that clients have compacted.
     let [lift_fence, compact] = ["lift-fence", "compact"].map(|flag| call.flags.is_set(flag));
     let overrides = migrate::Overrides { lift_fence, compact };
     let exported = retry_while_in_use(call, || {
@@ -105,6 +107,7 @@ fn summary(exported: &Exported, at: &Path) -> String {
 /// `migrate clean`: deletes the old files that a conversion has kept.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
+    // The files from before the conversion that are no longer needed.
     let kept = migrate::dispensable(&dirs).map_err(failure)?;
     let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
     if call.flags.is_set("dry-run") {

@@ -22,6 +22,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
 
 /// Creates the member's data directory, with etcdutl's log messages. Returns the text to print.
 pub(super) fn make(options: &Restore) -> Result<String, Failure> {
+    // From here on, SIGINT and SIGTERM remove the unfinished files.
     ctl::cleanup::on_signals()?;
     super::files::warn_of_decompression(&options.snapshot, options.compresses);
     // If the log cannot be started, the restore continues without it.
@@ -138,6 +139,7 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     let mut steps = "restore the other members with these commands, and then start all members:\n".to_owned();
     let url = call.args.iter().map(String::as_str);
     let mut urls = url.chain(["backup-url"].into_iter().filter(is_given).map(|flag| call.flags.text(flag)));
+    // `is_secret` checks a flag's name and value. The URL may be an argument, so no name is passed.
     if urls.any(|url| is_secret("", url)) {
         steps += "\n  # on each, first set ETCD_BACKUP_URL to the URL of the backups, which has a secret\n";
     }

@@ -19,6 +19,7 @@ pub(crate) const FLAG: &str = "server-of";
 pub(crate) fn wrap(launch: Launch) -> Result<Launch> {
     let cairn_binary = std::env::current_exe().context("cannot find the path of the cairn binary")?;
     let flag = format!("--{FLAG}={}", std::process::id());
+    // `through` puts this program and these arguments before the server's command line.
     Ok(launch.through(&cairn_binary.to_string_lossy(), &["check", "linearizability", &flag, "--"]))
 }
 
@@ -37,8 +38,8 @@ pub fn become_server(flags: &Flags, command_line: &[String]) -> Result<()> {
         u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG),
         "the test has already exited, so its server is not started"
     );
-    // The server gets its own process group, so that it does not receive the terminal's Ctrl-C. Its exit
-    // would look like a crash.
+    // The server gets its own process group, so that it does not receive the terminal's Ctrl-C. Otherwise
+    // Ctrl-C would make the server exit, which the test would report as a crash.
     let error = command(program.as_ref()).args(arguments).process_group(0).exec();
     Err(error).with_context(|| format!("cannot run {program}"))
 }

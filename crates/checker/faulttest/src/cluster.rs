@@ -111,6 +111,7 @@ pub(crate) struct Cluster {
     servers: Vec<ServerBinary>,
     /// The number of members, not counting replicas.
     pub(crate) members: usize,
+    /// The proxies through which all peer traffic passes, so that the nemesis can cut or delay it.
     pub(crate) links: Links,
     data: PathBuf,
 }
@@ -130,6 +131,7 @@ impl Cluster {
             std::fs::create_dir_all(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
+        // The heartbeat and election timeouts are scaled to the simulated round-trip time.
         let mut flags = [&options.distance.timeout_flags(HEARTBEAT)[..], &options.server_flags].concat();
         if options.has_replicas {
             std::fs::write(data.join("secret"), format!("the-secret-of-{}", options.prefix))?;
@@ -143,14 +145,18 @@ impl Cluster {
         for index in 0..members + if options.has_replicas { REPLICAS } else { 0 } {
             let name = format!("{}{}", if index < members { 'm' } else { 'r' }, index + 1);
             let mut member = Member::new(&name, &data.join(&name))?;
+            // The member advertises its `front` port to its peers. A proxy listens there, and forwards to the
+            // real peer port.
             links.add_front(index, member.front.insert(Port::reserve()?), &member.peer)?;
             member.log = Some(logs.join(format!("{name}.log")));
             if let Some(replica) = index.checked_sub(members) {
                 let level_start = index - replica % 2;
                 let above = if replica < 2 { &all[..members] } else { &all[level_start - 2..level_start] };
                 let mut sources: Vec<String> = above.iter().map(Member::advertised).collect();
+                // The two replicas of a level prefer different sources.
                 sources.rotate_left(replica % 2);
                 member.sources = sources.join(",");
+                // A replica's initial cluster consists only of itself.
                 Member::form_cluster([&mut member]);
             }
             all.push(member);
@@ -256,6 +262,8 @@ impl Cluster {
             let last = words.windows(2).rfind(|pair| pair[0].ends_with(name));
             last.and_then(|pair| pair[1].parse().ok()).unwrap_or(default)
         };
+        // The defaults are etcd's. Three snapshot intervals leave a margin, because the log is compacted only
+        // after a snapshot.
         setting("-snapshot-catchup-entries", 5_000)
             .saturating_add(setting("-snapshot-count", 10_000).saturating_mul(3))
     }

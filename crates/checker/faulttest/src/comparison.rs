@@ -52,6 +52,7 @@ pub(crate) async fn compare(worker: &mut Worker) {
 
 /// Records one comparison of these members during the run, and ignores those that do not respond.
 pub(crate) async fn compare_once(run: &Rc<Run>, members: &[usize]) {
+    // The two highest process numbers are free for workers that belong to no workload.
     let _ = record_hashes(&mut Worker::new(run, PROCESSES - 2, None), members).await;
 }
 
@@ -94,6 +95,7 @@ async fn record_hashes(worker: &mut Worker, alive: &[usize]) -> Result<(), Strin
             done(vector(state))
         };
         worker.pinned = Some(index);
+        // `MEMBERS` is the history file for these comparisons.
         if !worker.operate(MEMBERS, "compare", &written.to_string(), work).await {
             result = Err(format!("{name} does not respond"));
         }

@@ -8,7 +8,12 @@
 //! The terms are mostly Jepsen's. The *nemesis* injects the faults. A *workload* is a kind of client, and a
 //! *history* is a file with the operations of its clients. Each workload moves to new keys and a new history
 //! every few seconds, which is one *round*. The *journal* records all else: settings, faults and exits. A
-//! *planted* mistake is one that the clients make on purpose, to show that the check finds it.
+//! *planted* mistake is one that the clients make on purpose, to show that the check finds it. A *verdict* is
+//! the result of a check: valid, a violation, or undecided. Histories are in EDN, Jepsen's text format.
+//! `Worker::operate` runs a closure as one operation, and records its invocation and its outcome: `done` for
+//! a success, `Rejected` or `Failed` if it had no effect, and `Unknown` if it may still take effect. *Hints*
+//! are observations that steer clients and faults towards hard cases. A member is *retired* while the nemesis
+//! keeps it stopped to replace it, and *regular* if no change of membership or damage affects it.
 //!
 //! | module | contents |
 //! |---|---|

@@ -80,6 +80,8 @@ impl<'a> Nemesis<'a> {
                 (scheduled.delay, scheduled.length) =
                     (self.scale_for_distance(scheduled.delay), self.scale_for_distance(scheduled.length));
             }
+            // The first fault's delay is the healthy time before the group. Halfway through it, the clients
+            // and the compaction prepare for the group.
             let healthy_time = std::mem::take(&mut group[0].delay);
             run.sleep_unless_stopped(healthy_time / 2).await;
             // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if
@@ -95,8 +97,9 @@ impl<'a> Nemesis<'a> {
             if run.is_stopped() {
                 break;
             }
-            // The faults are polled in reverse order, so that even a busy machine starts a later fault that
-            // is due before it heals the first.
+            // The futures are polled in reverse order. On a busy machine, a later fault and the healing of
+            // the first can become due at the same time, and the later fault must begin first, so that they
+            // overlap.
             let injections = group.iter().enumerate().rev();
             let injections = injections.map(|(at, scheduled)| {
                 self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1)
@@ -121,6 +124,7 @@ impl<'a> Nemesis<'a> {
         let Self { run, cluster, .. } = self;
         let fault = scheduled.fault;
         let name = scheduled.fault.name();
+        // Only `Compact` and `Overlap` have no layer, and the schedule never contains them.
         let layer = fault.layer().expect("it has a turn");
         if leader.is_none() {
             run.sleep_unless_stopped(scheduled.delay).await;
@@ -160,6 +164,8 @@ impl<'a> Nemesis<'a> {
                 cluster.resume_all()?;
             }
             Layer::Network => cluster.links.heal(),
+            // The membership change has left a member missing. That cannot be healed, so its error ends the
+            // run.
             Layer::Members if cluster.regular().len() < cluster.members => {
                 self.record(fault, &target, begun, Ok(()));
                 return result.map(|()| None).with_context(|| format!("during {name} {target}"));
@@ -250,6 +256,8 @@ impl<'a> Nemesis<'a> {
         let cut = |pairs: Vec<_>| {
             pairs.into_iter().for_each(|(one, other)| links.set_both(one, other, Link::Stalled))
         };
+        // The proxies count how often they block or delay traffic. An increase shows that a network fault had
+        // an effect.
         let obstructions = links.obstructions();
         match scheduled.fault {
             Fault::Kill | Fault::KillLeader | Fault::KillAll => {
@@ -306,6 +314,7 @@ impl<'a> Nemesis<'a> {
                 let (left, right) = others.split_at(others.len() / 2);
                 cut(targets::between(left, right));
             }
+            // The link stays cut until all servers respond again, or until the time is up.
             Fault::Link => {
                 links.set_both(target, targets[1], Link::Stalled);
                 let left = run

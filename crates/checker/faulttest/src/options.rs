@@ -95,17 +95,21 @@ pub struct Options {
     pub(crate) cluster_id: Option<u64>,
     pub(crate) directory: PathBuf,
     pub(crate) workloads: Option<Vec<Workload>>,
+    /// How long the clients run.
     pub(crate) length: Duration,
     pub(crate) members: usize,
+    /// The simulated round-trip times between the members.
     pub(crate) distance: Distance,
     /// Whether the clients use six replicas instead of the members.
     pub(crate) has_replicas: bool,
+    /// The binaries under test; empty for this binary.
     pub(crate) servers: Vec<PathBuf>,
     pub(crate) server_flags: Vec<String>,
     pub(crate) faults: Vec<Fault>,
     /// Whether the user has named the faults in `--faults`, as opposed to getting all of them.
     pub(crate) has_explicit_faults: bool,
     pub(crate) seed: u64,
+    /// The maximum number of operations per second, for all clients together.
     pub(crate) rate: u32,
     pub(crate) prefix: String,
     pub(crate) planted: Vec<&'static str>,
@@ -132,9 +136,11 @@ impl Options {
             "there are more --server flags than members; pass at most one --server per member, or raise \
              --members"
         );
+        // This random number names the run's directory and key prefix, and yields the default seed.
         let id = getrandom::u32()
             .map_err(|error| anyhow!("cannot get random numbers from the operating system: {error}"))?;
         let seed = if flags.is_given("seed") { flags.uint("seed") } else { u64::from(id % 1_000_000) };
+        // At most one of the two flags is given.
         let directory = [flags.text("history"), flags.text("out")].concat();
         let cluster_id = flags.is_given("cluster").then(|| u64::from_str_radix(flags.text("cluster"), 16));
         Ok(Self {

@@ -14,6 +14,7 @@ use history_checker::{JOURNAL, Workload};
 
 pub(crate) struct Recorder {
     directory: PathBuf,
+    /// The zero of the run's clock.
     begun: Cell<Instant>,
     /// For each file name, the number of lines so far, and the text that is not flushed yet.
     files: RefCell<HashMap<String, (u64, String)>>,

@@ -61,6 +61,8 @@ pub(crate) fn html(checked_run: &CheckedRun) -> String {
 
 /// Renders one violation, with a time bar for each operation that proves it.
 fn violation(finding: &Finding) -> String {
+    // A finding is a kind of violation. Its witnesses are the operations that contradict each other, and the
+    // culprit is the one that breaks the rule.
     let Finding { rule, witnesses, .. } = finding;
     // Bars are placed by the rank of their times, not to scale. Only the order matters, and a watch can last
     // a thousand times as long as a write.
@@ -97,6 +99,7 @@ fn violation(finding: &Finding) -> String {
 
 /// Renders the table of latencies by member.
 fn members(checked_run: &CheckedRun) -> String {
+    // The rows of members that completed no read are highlighted.
     let without_reads = checked_run.traffic.without_reads();
     let mut table = String::new();
     for (index, row) in latencies(checked_run).iter().enumerate() {
@@ -115,11 +118,14 @@ fn members(checked_run: &CheckedRun) -> String {
 /// Renders the table with the longest outage for each kind of fault.
 fn faults(checked_run: &CheckedRun) -> String {
     let CheckedRun { journal, traffic, .. } = checked_run;
+    // `effective` yields the faults that had an effect.
     if journal.effective().next().is_none() {
         return String::new();
     }
     let is_scheduled = |fault: &&Injection| fault.name != Fault::Compact.name();
     let scheduled: Vec<&Injection> = journal.injections.iter().filter(is_scheduled).collect();
+    // The last argument of `longest_outage` is the time at which an outage that has not ended is cut off. At
+    // most three faults overlap, so the last three are enough to check.
     let outage = |fault: &Injection| {
         let next = scheduled.partition_point(|other| other.begun <= fault.ended);
         let until = scheduled.get(next).map_or(journal.stopped, |next| next.begun);
@@ -139,6 +145,7 @@ fn faults(checked_run: &CheckedRun) -> String {
         let injections: Vec<_> = journal.effective().filter(|fault| fault.name == *name).collect();
         let longest = injections.iter().filter_map(|fault| outage(fault)).max();
         let longest = longest.map_or_else(|| "–".to_owned(), |time| format!("{:.2} s", seconds(time)));
+        // The empty element is a color swatch, in the color of the fault's band in the chart.
         let key = format!("<i class={}></i>{}", charts::family(name), escape(name));
         (!injections.is_empty()).then(|| format!("<tr><td>{key}<td>{}<td>{longest}", injections.len()))
     });

@@ -64,6 +64,7 @@ impl Run {
         Rc::new(Self {
             options: options.clone(),
             recorder: Recorder::new(&options.directory),
+            // Each client stays with one connection, and does not log failed attempts.
             settings: Settings { single_connection: true, report: |_| {}, ..settings },
             connections: names.iter().map(|_| Mutex::default()).collect(),
             names,
@@ -188,6 +189,7 @@ async fn log_in(mut settings: Settings) -> Result<Client, Error> {
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
+    /// The timeout of a request.
     pub(crate) limit: Duration,
     is_broken: Rc<Cell<bool>>,
 }
@@ -206,8 +208,11 @@ impl Connection {
     ) -> Result<Q::Response, Error> {
         let result = self.client.call(request, Some(Instant::now() + limit)).await;
         match &result {
+            // A timeout (`Late`) does not show that the connection is broken.
             Ok(_) | Err(Error::Late) => {}
             Err(error) if NEEDS_LOGIN.iter().any(|known| error.is(*known)) => self.is_broken.set(true),
+            // An error from the server itself shows that the connection works. `Unavailable` can also come
+            // from the transport, so it counts only with one of etcd's own error messages.
             Err(error @ Error::Refused(status))
                 if !error.is_unavailable() || client::is_known(status.message()) => {}
             Err(_) => self.is_broken.set(true),

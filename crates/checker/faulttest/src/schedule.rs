@@ -116,8 +116,8 @@ impl Fault {
         }
     }
 
-    /// Whether this fault can begin while another is active. The faults that cannot need responses from a
-    /// healthy cluster first.
+    /// Whether this fault can begin while another is active. The excluded faults begin with requests that
+    /// only a healthy cluster serves, or are never scheduled.
     pub(crate) fn can_follow(self) -> bool {
         use Fault::*;
         !matches!(self, KillDefrag | KillCompact | Defrag | Transfer | Link | Snapshot | Compact | Overlap)

@@ -172,6 +172,7 @@ async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()
     };
     tokio::join!(faults, load);
     progress("Comparing the members' data, and checking the recorded operations.");
+    // The highest process number is free for a worker that belongs to no workload.
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     workloads::set::read_all(&mut worker).await;
     comparison::compare(&mut worker).await;
@@ -184,6 +185,7 @@ async fn flush_periodically(run: &Run, cluster: Option<&Cluster>) -> Result<()> 
         sleep(Duration::from_secs(1)).await;
         cluster.inspect(|cluster| cluster.record_exits(run));
         run.recorder.flush()?;
+        // `round(10)` is the number of ten-second periods that have passed.
         if printed < run.round(10) && !run.is_stopped() {
             printed = run.round(10);
             let now = run.recorder.now().as_secs_f64();

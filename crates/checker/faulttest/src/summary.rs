@@ -62,6 +62,7 @@ fn row(workload: Workload, verdict: HistoryVerdict, tally: &Tally) -> String {
 /// Checks a single Jepsen history, and returns the summary and the verdict. Such a history gets no HTML
 /// report, so the summary lists the contradicting operations.
 pub(crate) fn history(file: &[u8]) -> (String, HistoryVerdict) {
+    // `decode` switches to UTF-16 at a byte order mark. Its third result is true if the bytes are malformed.
     let checked = match encoding_rs::UTF_8.decode(file) {
         (text, _, false) => history_checker::check_jepsen_history(&text),
         (_, _, true) => Err("expected Jepsen's history.edn, in UTF-8".to_owned()),
@@ -128,6 +129,8 @@ pub(crate) fn headline(checked_run: &CheckedRun) -> String {
 
 /// What was injected and compared, in sentences.
 pub(crate) fn facts(checked_run: &CheckedRun) -> Vec<String> {
+    // `agreeing` is the number of members with the same revision and hash at the end. `effective` yields the
+    // faults that had an effect.
     let CheckedRun { journal, traffic, agreeing, .. } = checked_run;
     let compactions = journal.effective().filter(|fault| fault.name == Fault::Compact.name()).count() as u64;
     let faults = journal.effective().count() as u64 - compactions;
@@ -137,6 +140,7 @@ pub(crate) fn facts(checked_run: &CheckedRun) -> Vec<String> {
             format!("{} and {} took effect.", counted(faults, "fault"), counted(compactions, "compaction"))
         }
     };
+    // This is the longest time without an acknowledged write, between the start and the stop of the run.
     let outage = seconds(traffic.longest_outage(0, journal.stopped, journal.stopped));
     let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
     facts.extend(fault_facts(journal));

@@ -80,6 +80,7 @@ impl Worker {
     /// members.
     pub(crate) fn endpoint(&self) -> usize {
         let client_endpoints = self.run.client_endpoints();
+        // Clients start at different endpoints, and all move on by one at fixed intervals.
         let rotation = (self.process % PROCESSES + self.run.round(SECONDS_PER_ENDPOINT)) as usize;
         let usual = client_endpoints.start + rotation % client_endpoints.len();
         let absent = self.run.hints.absent.borrow();
@@ -99,6 +100,7 @@ impl Worker {
     ) -> bool {
         // Without a connection nothing is sent, so nothing is recorded.
         let Some((endpoint, connection)) = self.prepare().await else { return false };
+        // The invocation and the completion begin with the same entries.
         let head = format!(":process {}, :f :{function}, :value", self.process);
         self.run.recorder.add(
             file,
@@ -106,6 +108,8 @@ impl Worker {
             &format!("{head} {value}, :node {}", string(&self.run.names[endpoint])),
         );
         let outcome = work(connection).await;
+        // The nemesis uses the count of successful writes to keep a member cut off until it has missed enough
+        // of them.
         let writes = matches!(function, "write" | "cas" | "add" | "grant" | "update")
             || value.contains(":append")
             || value.contains(":w ");
@@ -129,6 +133,8 @@ impl Worker {
         (self.pace.is_none() || !self.run.is_stopped()).then_some((endpoint, connection))
     }
 
+    /// Records the completion of an operation, and returns whether it succeeded. `head` has the entries that
+    /// the line shares with the invocation, and `input` is the invocation's value.
     fn complete(&mut self, file: &str, head: &str, input: &str, outcome: Outcome) -> bool {
         let with_error = |error: Error| format!("{input}, :error {}", string(&error.to_string()));
         let (kind, rest) = match outcome {

@@ -65,6 +65,8 @@ pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     // concurrent operations.
     let copies = run.client_endpoints().len().clamp(3, 5);
     let count = copies * workloads.iter().map(|workload| roles(*workload).len()).sum::<usize>();
+    // Each client may start `BURST` operations per window, so this window gives all clients together the rate
+    // of `--rate`. The workloads' windows are staggered.
     let window = Duration::from_secs(count as u64) * BURST / run.options.rate;
     let mut clients = JoinSet::new();
     for (position, &workload) in (0..).zip(workloads) {
@@ -79,6 +81,7 @@ pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
 /// Records a read, and thus the current revision, in each history whose revisions are checked. This works
 /// also while the clients are paused.
 pub(crate) async fn record_revision(run: &Rc<Run>) {
+    // The highest process number is free for a worker that belongs to no workload.
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     for &workload in run.options.workloads().iter().filter(|workload| workload.has_watches()) {
         keys::read(&mut worker, &keys::current(run, workload)).await;

@@ -119,17 +119,18 @@ pub(crate) fn read<'a>(
     mut visit: impl FnMut(usize, Value<'a>) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut parser = Parser { line: text, at: 0 };
+    // This is the closing bracket that is still expected, if a vector or list encloses the file.
     let mut close = parser.peek().filter(|first| b"[(".contains(first)).map(closing);
     parser.at += usize::from(close.is_some());
     let mut line = 1;
-    let mut counted = 0;
+    let mut counted_up_to = 0;
     while let Some(next) = parser.peek() {
         if close.take_if(|close| *close == next).is_some() {
             parser.at += 1;
             continue;
         }
-        line += text.as_bytes()[counted..parser.at].iter().filter(|byte| **byte == b'\n').count();
-        counted = parser.at;
+        line += text.as_bytes()[counted_up_to..parser.at].iter().filter(|byte| **byte == b'\n').count();
+        counted_up_to = parser.at;
         let value = parser.value(0).ok_or_else(|| "this is not EDN, or it is incomplete".to_owned());
         value.and_then(|value| visit(line, value)).map_err(|why| format!("line {line}: {why}"))?;
     }
@@ -144,6 +145,7 @@ fn closing(bracket: u8) -> u8 {
     }
 }
 
+/// A cursor at the byte offset `at` in `line`, which is one line or a whole file.
 struct Parser<'a> {
     line: &'a str,
     at: usize,
@@ -212,11 +214,13 @@ impl<'a> Parser<'a> {
                             self.at += 1;
                             self.items(b'}', depth)?;
                         } else if let record @ Value::Map(_) = self.value(depth + 1)? {
+                            // A tagged map is a record, whose tag is dropped.
                             return Some(record);
                         }
                         self.line.get(start..self.at).map(Value::Other)
                     }
                     word => Some(
+                        // The suffix `N` marks a big integer.
                         word.strip_suffix('N').unwrap_or(word).parse().map_or(Value::Other(word), Value::Int),
                     ),
                 }

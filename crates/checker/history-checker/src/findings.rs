@@ -101,6 +101,8 @@ impl Findings {
                  verdict",
             );
         };
+        // `done` is the longest valid order, and `next` has the operations that could not follow it. The
+        // witnesses are a few of those, and the last writes of the order.
         let mut stuck: Vec<_> = next.iter().map(|&id| operations[id]).collect();
         stuck.sort_by_key(|one| (!one.is_ok(), one.ended));
         let writes = done.iter().rev().map(|&id| operations[id]).filter(|one| one.is_write());

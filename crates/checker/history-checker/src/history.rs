@@ -20,9 +20,13 @@ pub(crate) struct Operation<'a> {
     /// The number of the operation's last line, counted from 1.
     pub(crate) line: usize,
     pub(crate) process: i64,
+    /// The server to which the request was sent.
     pub(crate) node: String,
+    /// The `:f` of the operation, such as `read`.
     pub(crate) function: &'a str,
+    /// The `:value` of the invocation.
     pub(crate) input: Value<'a>,
+    /// The `:value` of the completion.
     pub(crate) output: Value<'a>,
     pub(crate) outcome: Outcome,
     pub(crate) begun: u64,
@@ -68,6 +72,7 @@ impl<'a> Operation<'a> {
     /// Whether this operation was invoked as `[nil value]`. Jepsen's test of etcd uses that form for
     /// versioned registers, and completes it as `[version value]`.
     pub(crate) fn has_version(&self) -> bool {
+        // A plain `:cas [nil new]` looks the same, but its second item is a scalar and not a pair.
         matches!(self.input.list(), Some([Value::Nil, value]) if self.function != "cas" || !value.is_scalar())
     }
 
@@ -80,6 +85,7 @@ impl<'a> Operation<'a> {
         let ([_, input], [version, output]) = (self.input.list()?, self.output.list()?) else { return None };
         let version = match (self.function, version, output) {
             _ if !self.is_ok() => None,
+            // A register that was never written has the version 0.
             ("read", Value::Nil, Value::Nil) => Some(0),
             _ => Some(version.int()?),
         };

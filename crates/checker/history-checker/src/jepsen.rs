@@ -69,6 +69,7 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
         let key = map.take("key");
         time += 1;
         history::add(&mut operations, &mut open, line, process, time, map)?;
+        // The key is appended only if the entry was an invocation, which has added an operation.
         keys.resize(operations.len(), key);
         Ok(())
     })?;
@@ -82,6 +83,8 @@ fn registers<'a>(
     keys: Vec<Value<'a>>,
 ) -> Result<BTreeMap<Value<'a>, Vec<Operation<'a>>>, String> {
     let has_keys = keys.iter().any(|key| *key != Value::Nil);
+    // A plain `:cas [old new]` is no `[key value]` pair: its second item is a scalar. If all pairs begin with
+    // nil, they are `[version value]` instead.
     let is_pair = |operation: &Operation<'_>| matches!(operation.input.list(), Some([_, value]) if operation.function != "cas" || !value.is_scalar());
     let has_pairs =
         !has_keys && operations.iter().all(is_pair) && !operations.iter().all(Operation::has_version);
@@ -113,6 +116,7 @@ fn registers<'a>(
             ("cas", Some([old, new])) => old.is_scalar() && new.is_scalar() && input == output,
             _ => false,
         };
+        // Either all operations name their register, or none does.
         if !fits || !key.is_scalar() || (key != Value::Nil) != (has_keys || has_pairs) {
             return Err(operation.unsupported(EXPECTED));
         }

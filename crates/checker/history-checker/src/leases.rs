@@ -18,12 +18,16 @@ const CLOCK_TOLERANCE: f64 = 0.98;
 
 /// Checks one round of the workload `leases`. Returns `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
+    // `reads` has each successful read with the keys that it found. `present` has, for each key, the first
+    // operation that shows that the key exists.
     let Elements { reads, present } = Elements::collect(operations, "grant", findings)?;
     for (key, first_seen) in present {
         let of_key = operations.iter().filter(|operation| operation.input.int() == Some(key));
         let (revokes, extensions): (Vec<_>, Vec<_>) =
             of_key.partition(|operation| operation.function == "revoke");
         let misses = reads.iter().filter(|(read, found)| first_seen.precedes(read) && !found.contains(&key));
+        // `miss` is the first read that lacks the key after it existed. `gone` is the first proof of its
+        // deletion: that read, or a successful revocation.
         let miss = misses.map(|(read, _)| *read).min_by_key(|read| read.ended);
 
         let gone = revokes
@@ -47,10 +51,12 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
             );
         }
 
+        // A missing key shows an expiry only if no revocation can explain it.
         let Some(miss) = miss.filter(|miss| !revokes.iter().any(|operation| operation.may_affect(miss)))
         else {
             continue;
         };
+        // An extension is the grant or a renewal. Each guarantees the key for its TTL.
         for extension in extensions.into_iter().filter(|operation| operation.is_ok()) {
             let ttl = extension.output.int()?;
             let lasted = seconds(miss.ended) - seconds(extension.begun);

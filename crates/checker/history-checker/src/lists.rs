@@ -93,6 +93,7 @@ fn rank<'a>(
     all_steps: &[Steps<'a>],
     appended: &Elements<'a>,
 ) -> Result<Vec<Ranks<'a>>, Proof> {
+    // For each key, this has the longest list that was read, with the index of its reader.
     let mut longest = BTreeMap::new();
     let mut ranks = BTreeMap::new();
     for (at, steps) in all_steps.iter().enumerate() {
@@ -127,6 +128,7 @@ fn rank<'a>(
         if !transactions[at].is_ok() && step_ranks.iter().all(|(_, rank)| *rank == UNREAD) {
             return Ok(Vec::new());
         }
+        // Within one transaction, the ranks on each list must not decrease either.
         let mut last = BTreeMap::new();
         if let Some((key, _)) = step_ranks.iter().find(|&&(key, rank)| last.insert(key, rank) > Some(rank)) {
             let client = transactions[at].process;
@@ -159,6 +161,8 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
     let steps = |at: usize| ranks[at].iter().map(move |&(key, rank)| (key, rank, at));
     let mut unplaced = Unplaced((0..transactions.len()).flat_map(steps).collect());
     let mut waiting = Vec::new();
+    // The transactions are admitted in the order of their start. A transaction is late if it is still
+    // unplaced, and has ended before the next one begins.
     let late = (0..transactions.len()).find_map(|begun| {
         waiting.push(begun);
         while let Some(ready) = waiting.iter().position(|&at| unplaced.before(at, ranks).next().is_none()) {
@@ -170,6 +174,8 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
             .find(|&at| transactions.get(begun + 1).is_none_or(|next| transactions[at].precedes(next)))
     });
     let Some(late) = late else { return Ok(()) };
+    // An even rank is a read. If the late transaction waits for a read that began after it had ended, that
+    // read was stale.
     let stale = unplaced
         .before(late, ranks)
         .find(|&(at, rank, _)| rank.is_multiple_of(2) && transactions[late].precedes(transactions[at]));

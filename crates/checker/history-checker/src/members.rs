@@ -26,7 +26,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
             let others = states.iter().filter(|(_, other)| other != state);
             let witnesses = others.map(|(other, state)| witness(other, state));
             let witnesses = [witness(operation, state)].into_iter().chain(witnesses).collect();
-            // Two hashes are comparable only if they have the same revision and the same compacted revision.
+            // A state with three items has a hash. Two hashes are comparable only if they have the same
+            // revision and the same compacted revision.
             let comparable =
                 states.iter().filter(|(_, other)| state.len() == 3 && other.starts_with(&state[..2]));
             let (same, different): (Vec<_>, Vec<_>) = comparable.partition(|(_, other)| other == state);
@@ -43,6 +44,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                 );
                 findings.add("members-differ", reason, witnesses);
             } else if let Some((other, _)) = different.first().filter(|_| same.len() <= different.len()) {
+                // A member is blamed only if its hash is not that of the majority.
                 let reason = format!(
                     "{} and {} have different hashes at revision {revision}.",
                     operation.node, other.node

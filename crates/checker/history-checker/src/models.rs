@@ -70,6 +70,7 @@ impl Call<'_> {
         self.operation.split_version()?.2
     }
 
+    /// The slots that this call sets, each with its value.
     fn written(&self) -> impl Iterator<Item = (usize, i64)> {
         self.steps.iter().filter_map(|step| match *step {
             Step::Set(slot, value) => Some((slot, value)),
@@ -77,6 +78,7 @@ impl Call<'_> {
         })
     }
 
+    /// The slots that this call requires to have a value, each with that value.
     fn observed(&self) -> impl Iterator<Item = (usize, i64)> {
         self.steps.iter().filter_map(|step| match *step {
             Step::Expect(slot, value) => Some((slot, value)),
@@ -114,6 +116,8 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
         _ => explain::stale_token,
     };
     let proofs = [explain, explain::stale_version, explain::two_values];
+    // The search for a short proof begins at the first successful call at which the search for an order got
+    // stuck.
     let first = match &error {
         SearchError::NoOrder { next, .. } => {
             next.iter().copied().filter(|&at| calls[at].operation.is_ok()).min()
@@ -193,6 +197,7 @@ impl Model for Calls<'_> {
             // that fits is never wrong. Writes follow in the order of their responses, in which they mostly
             // take effect.
             revision: operation.is_ok().then(|| if operation.is_write() { operation.line as i64 } else { 0 }),
+            // Calls with the same steps have the same effect, and so share an equivalence class.
             equivalent: *effects.entry(steps).or_insert(id),
         });
         spans.collect()
@@ -216,6 +221,8 @@ impl Model for Calls<'_> {
                 Step::Release(token) if token == state[TOKEN] => state[RELEASED] = token,
                 Step::Count(writes, known) => {
                     let version = state[VERSION].max(0) + writes;
+                    // A write with an unknown outcome can only have created a version that no acknowledged
+                    // write has.
                     let is_gap =
                         version <= self.highest_version && !self.acknowledged_versions.contains(&version);
                     if !known.map_or(is_gap, |known| known == version) {
@@ -229,6 +236,7 @@ impl Model for Calls<'_> {
         vec![state]
     }
 
+    /// These models have no revision, so it is always 0.
     fn split(state: &State) -> (State, i64) {
         (*state, 0)
     }

@@ -29,6 +29,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
         for pair in operation.output.list()? {
             let [token, value] = pair.tuple()?;
             let saw = format!("Client {} observed the value {value} of leader {token}", operation.process);
+            // The value must have been proclaimed, and by this leader if its token is known.
             if !tokens.get(&value).is_some_and(|known| known.is_none_or(|known| known == token)) {
                 findings.add(
                     "phantom",

@@ -150,6 +150,8 @@ impl<'a> Sequence<'a> {
                     new.change
                 )
             }
+            // The new report agrees, and adds the create revision and version, so it replaces the earlier
+            // one.
             (None, Some(_)) => return self.puts.extend(value.map(|value| ((key, value), new))),
             _ => return,
         };
@@ -200,6 +202,8 @@ impl<'a> Sequence<'a> {
     ) {
         let last = self.keys.get(&key).and_then(|revisions| revisions.range(..=at).next_back());
         let last = last.map(|revision| self.changes[&(*revision, key)]);
+        // A deletion with an unknown outcome may be missing from the sequence, and would explain a missing
+        // key.
         let may_be_deleted = || {
             let mut deletions = self.requests(key, None).iter().map(|request| request.operation);
             deletions.any(|one| one.outcome == Outcome::Unknown && one.may_affect(by))
@@ -227,6 +231,7 @@ impl<'a> Sequence<'a> {
             let reason = format!("The list at revision {at} repeats a key, or is not sorted.");
             findings.add("list-order", reason, vec![read.operation.witness()]);
         }
+        // An update that had a conflict has read only its own key. A list has read all keys.
         let is_read = |key: &&i64| read.writes.first().is_none_or(|(only, _)| only == *key);
         for &key in self.keys.keys().filter(is_read) {
             let found = read.changes.iter().find(|change| change.key == key);
@@ -237,7 +242,7 @@ impl<'a> Sequence<'a> {
 
 /// Checks one round. Returns the number of watch events, or `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<usize> {
-    let before = findings.count();
+    let violations_before = findings.count();
     let (watches, accesses): (Vec<_>, Vec<_>) = operations.iter().partition(|one| one.function == "watch");
     let accesses: Vec<_> = accesses.into_iter().map(Access::parse).collect::<Option<_>>()?;
     let watches = watches.into_iter().filter(|one| one.is_ok());
@@ -257,7 +262,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
 
     check_real_time(&accesses, findings);
     reads.iter().for_each(|read| sequence.check_read(read, findings));
-    if findings.count() == before {
+    if findings.count() == violations_before {
         order::check(&accesses, &sequence, findings);
     }
     watches.iter().for_each(|watch| watch.check(&sequence, findings));

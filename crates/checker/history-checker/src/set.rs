@@ -56,6 +56,7 @@ impl<'a> Elements<'a> {
 /// Checks one round of the workload `set`. Returns `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
     let Elements { reads, present } = Elements::collect(operations, "add", findings)?;
+    // `first` is the first operation that shows that the element exists.
     for (element, first) in present {
         let missed = reads.iter().find(|(read, found)| first.precedes(read) && !found.contains(&element));
         let Some((read, _)) = missed else { continue };

@@ -112,8 +112,8 @@ impl Traffic {
         self.nodes.iter().filter(|(_, node)| node.reads.count() == 0).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// The length of the longest period without an acknowledged write that begins between `from` and `to`. A
-    /// period is cut off at `stopped`.
+    /// The length of the longest outage that begins between `from` and `to`. An outage is a period without an
+    /// acknowledged write. One that lasts beyond `stopped` is counted only up to that time.
     pub fn longest_outage(&self, from: u64, to: u64, stopped: u64) -> u64 {
         let mut longest = 0;
         let mut last = from;

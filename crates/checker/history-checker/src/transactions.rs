@@ -24,7 +24,10 @@ type Steps = Vec<(i64, Step)>;
 /// Replays the transactions of one round in the order of their revisions, and checks each read. Returns
 /// `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
+    // For each key, this has the current value with its revision, and the transaction that wrote it.
     let mut stored = HashMap::new();
+    // Of the transactions replayed so far, this is the one that began last, with its revision. A transaction
+    // that is replayed after it must not have ended before it began.
     let mut latest_begun: Option<(i64, &Operation<'_>)> = None;
     let mut last_write = None;
     for (revision, transaction, steps) in order(operations)? {

@@ -64,7 +64,7 @@ pub struct Tally {
     /// The number of lines that were checked, to compare with the journal's count.
     lines: u64,
     /// The number of rounds of the workload `set` that lack a successful final read.
-    unread: u64,
+    rounds_without_final_read: u64,
     /// How often each error message occurred.
     errors: BTreeMap<String, u64>,
 }
@@ -89,6 +89,7 @@ impl Tally {
         let mut counts = [(self.writes, "writes"), (self.reads, "reads")].into_iter().chain(events);
         let (count, what) = counts.find(|(count, _)| *count < needed)?;
         let error = self.errors.iter().max_by_key(|(_, count)| **count);
+        // An error that occurred more often than writes succeeded is the likely cause.
         let advice = match error.filter(|(_, times)| **times > self.writes) {
             Some((error, times)) => format!("the error \"{error}\" occurred {times} times"),
             None => "raise --seconds, or select fewer --workloads".to_owned(),
@@ -107,6 +108,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     directory.read_dir().map_err(|error| format!("cannot read {}: {error}", directory.display()))?;
     let mut journal = Journal::parse(&std::fs::read_to_string(directory.join(JOURNAL)).unwrap_or_default());
     if journal.workloads.is_empty() {
+        // The journal has lost its first line, so the workloads are inferred from the directories, and the
+        // recording counts as incomplete.
         journal.lines = None;
         journal.workloads.extend(Workload::ALL.iter().filter(|one| directory.join(one.name()).is_dir()));
     }
@@ -133,7 +136,7 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
             ));
         } else if let Some(shortage) = tally.shortage(workload) {
             findings.mark_undecided(&shortage);
-        } else if tally.unread > 0 {
+        } else if tally.rounds_without_final_read > 0 {
             findings.mark_undecided(
                 "the final read of all keys did not succeed, so lost writes could go undetected",
             );
@@ -152,6 +155,7 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
             .undecided_reasons
             .push(format!("the members were not compared: {MEMBERS} is missing or empty"));
     }
+    // A killed run has not recorded when its clients stopped.
     if journal.stopped == 0 {
         journal.stopped = traffic.last_write();
     }
@@ -185,6 +189,7 @@ fn run_wide_undecided_reasons(journal: &Journal, traffic: &Traffic, agreeing: us
     }
     let available = traffic.available_seconds();
     let length = journal.stopped / SECOND;
+    // Writes must have succeeded in at least a quarter of the seconds.
     if available * 4 < length {
         undecided_reasons.push(format!(
             "writes succeeded in only {available} of {length} seconds, which is too few for a verdict"
@@ -194,6 +199,7 @@ fn run_wide_undecided_reasons(journal: &Journal, traffic: &Traffic, agreeing: us
         undecided_reasons
             .push(format!("the hashes of only {agreeing} of {} members could be compared", journal.servers));
     }
+    // Planted mistakes are those that the clients made on purpose. A check that misses them proves nothing.
     if !journal.planted.is_empty() {
         undecided_reasons.push(format!(
             "--{} should cause a violation, but the test found none; raise --seconds",
@@ -214,6 +220,7 @@ fn check_workload(
     let entries = directory.join(workload.name()).read_dir().into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.retain(|name| name.ends_with(".edn") && !name.starts_with('.'));
+    // The names are round numbers, which this sorts numerically.
     names.sort_by_key(|name| (name.len(), name.clone()));
     let mut tally = Tally::default();
     for name in names {
@@ -263,7 +270,7 @@ pub(crate) fn check(
             revisions::check(operations, findings).map(|events| tally.events += events as u64)
         }
         Workload::Set => {
-            tally.unread +=
+            tally.rounds_without_final_read +=
                 u64::from(!operations.iter().any(|one| one.function == "final-read" && one.is_ok()));
             set::check(operations, findings)
         }

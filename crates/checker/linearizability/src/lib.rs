@@ -83,8 +83,8 @@ pub enum Request {
     },
 }
 
-/// A condition of a transaction. An absent key has version and revisions 0 and compares as unequal to
-/// every value.
+/// A condition of a transaction. An absent key has version and revisions 0, and every comparison of its value
+/// is false.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The key.

@@ -109,11 +109,11 @@ pub(super) struct Part {
     pub(super) calls: Vec<Call>,
     /// The number of keys in this part.
     keys: usize,
-    /// The revisions at which keys of this part are known to have changed. If `complete` is set, each has all
-    /// its changed keys.
+    /// The revisions at which keys of this part are known to have changed. If `has_all_changes` is set, each
+    /// has all its changed keys.
     changes: BTreeMap<i64, BTreeSet<u32>>,
     /// Whether the caller has recorded all changes, so that `changes` lacks none.
-    complete: bool,
+    has_all_changes: bool,
     /// The revisions of all writes that got a response or were seen, in any part.
     known_revisions: Rc<BTreeSet<i64>>,
 }
@@ -148,10 +148,13 @@ impl Model for Part {
     fn step(&self, state: &State, call: usize) -> Vec<State> {
         let call = &self.calls[call];
         let mut outcomes = Vec::new();
+        // This is the revision that the call's writes get. If the call has no known revision, it gets the
+        // earliest possible one: the next free revision, or the next recorded change if all changes are
+        // known.
         let written_at = match (call.revision, &call.response) {
             (Some(revision), _) if revision < state.floor => return outcomes,
             (Some(revision), _) => Revision::Exactly(revision),
-            (None, _) if !self.complete => match self.next_free_revision(state.floor) {
+            (None, _) if !self.has_all_changes => match self.next_free_revision(state.floor) {
                 Some(revision) => Revision::AtLeast(revision),
                 None => return outcomes,
             },
@@ -163,6 +166,8 @@ impl Model for Part {
         run(state.clone(), &call.op, call.response.as_ref(), written_at, &mut |mut next, wrote| {
             match written_at {
                 Revision::Exactly(revision) if wrote => {
+                    // A write needs a new revision, must not jump over a known change, and must change the
+                    // keys that are recorded for that revision.
                     if revision <= state.floor
                         || self.skips_change(state.floor, revision)
                         || !self.may_change(state, &next, revision)
@@ -183,6 +188,7 @@ impl Model for Part {
                 Revision::AtLeast(least) if wrote => next.floor = least,
                 Revision::AtLeast(_) => {}
             }
+            // A call without a response that writes nothing need not be placed at all.
             if call.response.is_some() || wrote {
                 outcomes.push(next);
             }
@@ -196,6 +202,7 @@ impl Part {
     /// `floor` that no known write has. Returns `None` if a known change of this part comes before that
     /// revision.
     fn next_free_revision(&self, floor: i64) -> Option<i64> {
+        // An empty store has the revision 1, so the first write has 2.
         let mut revision = floor.max(1) + 1;
         while self.known_revisions.contains(&revision) {
             if self.changes.contains_key(&revision) {
@@ -208,7 +215,7 @@ impl Part {
 
     /// True if the keys that differ between two states are those that changed at this revision.
     fn may_change(&self, before: &State, after: &State, revision: i64) -> bool {
-        if !self.complete {
+        if !self.has_all_changes {
             return true;
         }
         let pairs = before.cells.iter().zip(&after.cells).enumerate();
@@ -417,7 +424,8 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         }
         let seen = seen_at(history, &operation.request);
         if response.is_none() && seen.is_none() && history.all.is_some() && !may_delete(&operation.request) {
-            // The value was never seen, so the write did not happen.
+            // `history.all` is set if the caller has recorded all changes. This write's value is not among
+            // them, so the write did not happen.
             continue;
         }
         let op = compiler.op(&operation.request);
@@ -443,15 +451,15 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         parts.entry(groups.root(key as usize)).or_default().push(call);
     }
     let mut changes: BTreeMap<usize, BTreeMap<i64, BTreeSet<u32>>> = BTreeMap::new();
-    let mut changed = |key: &[u8], revision: i64| {
+    let mut add_change = |key: &[u8], revision: i64| {
         if let Some(&key) = compiler.index.get(key) {
             let part = changes.entry(groups.root(key as usize)).or_default();
             part.entry(revision).or_default().insert(key);
         }
     };
-    history.seen.iter().for_each(|((key, _), &revision)| changed(key, revision));
+    history.seen.iter().for_each(|((key, _), &revision)| add_change(key, revision));
     for (&revision, keys) in history.all.iter().flatten() {
-        keys.iter().for_each(|key| changed(key, revision));
+        keys.iter().for_each(|key| add_change(key, revision));
     }
     let completed_writes = parts.values().flatten().filter(|call| call.response.as_ref().is_some_and(wrote));
     let known_revisions =
@@ -463,9 +471,11 @@ pub(super) fn parts(history: &History) -> Vec<Part> {
         for call in calls.iter().filter(|call| call.response.as_ref().is_some_and(wrote)) {
             changes.entry(call.revision.unwrap_or(0)).or_default();
         }
-        let complete = history.all.is_some();
+        let has_all_changes = history.all.is_some();
         let known_revisions = Rc::clone(&known_revisions);
-        list.push(Part { calls, keys: names.len(), changes, complete, known_revisions }.renumber_keys());
+        list.push(
+            Part { calls, keys: names.len(), changes, has_all_changes, known_revisions }.renumber_keys(),
+        );
     }
     list
 }

@@ -79,7 +79,7 @@ struct Search<'a, M: Model> {
     unknown: Vec<usize>,
     placed: Vec<bool>,
     /// All calls in `completed` before this index are placed.
-    first: usize,
+    first_unplaced: usize,
     /// The cache of visited states. Its key is a value of `marks` and the data. Its value lists the ways in
     /// which that state was reached.
     visits: HashMap<(u128, M::Data), Vec<Visit>>,
@@ -89,9 +89,9 @@ struct Search<'a, M: Model> {
     unknown_placed: Vec<u64>,
 }
 
-/// One way in which a state was reached: its revision, and the placed calls without a response. Reaching the
-/// same state with more of those calls placed, or at a later revision without a known change in between,
-/// allows nothing new.
+/// One way in which a state was reached: its revision, and the placed calls without a response. A visit
+/// *covers* a later one that has no further options: the later one has used up at least the same calls
+/// without a response, and its revision allows no additional call. The search skips covered visits.
 struct Visit {
     floor: i64,
     unknown_placed: Vec<u64>,
@@ -122,7 +122,7 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
         completed: sorted(true),
         unknown: sorted(false),
         placed: vec![false; calls.len()],
-        first: 0,
+        first_unplaced: 0,
         visits: HashMap::new(),
         marks: 0,
         unknown_placed: Vec::new(),
@@ -132,6 +132,8 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
     let start = model.start();
     let untried = search.next(&start, &mut steps);
     let mut path = vec![Choice { chosen: None, untried }];
+    // `furthest` is the longest order so far, and `stuck_at` has the calls that could not follow it. Both
+    // serve the error.
     let mut furthest = Vec::new();
     let mut stuck_at = search.candidates();
     // The length of the prefix that `furthest` still shares with the path.
@@ -170,17 +172,19 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
 
 impl<M: Model> Search<'_, M> {
     fn is_done(&self) -> bool {
-        self.first == self.completed.len()
+        self.first_unplaced == self.completed.len()
     }
 
     /// The calls that may come next: those that are not placed, and that no unplaced completed call precedes.
     /// Calls with known revisions come first, sorted by revision, since that is nearly always the right
     /// order.
     fn candidates(&self) -> Vec<usize> {
+        // This becomes the earliest end of an unplaced completed call. A call that begins later cannot come
+        // next.
         let mut limit = u64::MAX;
         let mut list = Vec::new();
         let call = |i: usize| &self.calls[i];
-        for &i in self.completed[self.first..].iter().filter(|&&i| !self.placed[i]) {
+        for &i in self.completed[self.first_unplaced..].iter().filter(|&&i| !self.placed[i]) {
             if call(i).begun > limit {
                 break;
             }
@@ -235,8 +239,8 @@ impl<M: Model> Search<'_, M> {
             Some((word, bit)) => self.unknown_placed[word] |= bit,
             None => self.marks ^= mark(call),
         }
-        while self.completed.get(self.first).is_some_and(|&i| self.placed[i]) {
-            self.first += 1;
+        while self.completed.get(self.first_unplaced).is_some_and(|&i| self.placed[i]) {
+            self.first_unplaced += 1;
         }
     }
 
@@ -250,7 +254,7 @@ impl<M: Model> Search<'_, M> {
             .completed
             .binary_search_by_key(&(self.calls[call].begun, call), |&i| (self.calls[i].begun, i))
         {
-            self.first = self.first.min(at);
+            self.first_unplaced = self.first_unplaced.min(at);
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::Port;
 /// The most bytes in flight in one direction of a connection: the default limit of Linux's send buffer.
 const WINDOW: usize = 4 << 20;
 /// How far ahead a connection may reserve bandwidth, so that a late wake-up does not leave the link idle.
-const BACKLOG: Duration = Duration::from_millis(10);
+const MAX_RESERVED_AHEAD: Duration = Duration::from_millis(10);
 /// An upper bound of the size of the HTTP headers in a request between members.
 const LONGEST_HEAD: usize = 16 << 10;
 
@@ -100,7 +100,8 @@ impl State {
         (*sent, *sent + distance.round_trip_of(from).max(distance.round_trip_of(to)) / 2)
     }
 
-    /// The state of the link between the member behind a front and its caller.
+    /// The state of one direction of the link between a front's owner and its caller: towards the owner if
+    /// `inward` is true, and otherwise away from it.
     fn between(&self, owner: usize, caller: Option<u64>, inward: bool) -> Link {
         let caller = caller.and_then(|id| self.indexes.get(&id).copied());
         let concerns = |&(from, to): &Direction| {
@@ -258,6 +259,8 @@ impl Pump {
         let is_near = self.state.borrow().distance == Distance::default();
         let window = &Semaphore::new(if is_near { buffer.len() } else { WINDOW });
         let (departures, mut in_flight) = mpsc::unbounded_channel();
+        // One future reads bytes and schedules their arrival, and the other writes them at that time. The
+        // permit `room` holds their share of the window until then.
         let send = async move {
             let mut head = Vec::new();
             while let Ok(length @ 1..) = from.read(&mut buffer).await {
@@ -270,7 +273,7 @@ impl Pump {
                 let room = window.acquire_many(length as u32).await;
                 let (sent, arrival) = self.reserve(length);
                 let _ = departures.send((arrival, buffer[..length].to_vec(), room));
-                sleep_until(sent - BACKLOG).await;
+                sleep_until(sent - MAX_RESERVED_AHEAD).await;
             }
             Ok(())
         };

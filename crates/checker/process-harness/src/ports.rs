@@ -29,16 +29,16 @@ impl Port {
     /// Fails if no port is free, or if the directory of the lock files cannot be used.
     pub fn reserve() -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let ports = first_ephemeral_port().saturating_sub(LOWEST);
+        let port_count = first_ephemeral_port().saturating_sub(LOWEST);
         // Each process begins at another port, so that it seldom finds a locked file.
         let first = std::process::id().wrapping_mul(97);
-        for _ in 0..ports {
-            let number = LOWEST + first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % ports;
+        for _ in 0..port_count {
+            let number = LOWEST + first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % port_count;
             if let Some(port) = Self::claim(number.try_into()?)? {
                 return Ok(port);
             }
         }
-        bail!("no port below {} is free", LOWEST + ports)
+        bail!("no port below {} is free", LOWEST + port_count)
     }
 
     /// Reserves this port, unless it is reserved already or has a listener.
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn reserved_ports_are_distinct_and_below_the_ephemeral_range() {
-        let ports: Vec<Port> = (0..50).map(|_| Port::reserve().unwrap()).collect();
-        let mut numbers: Vec<u16> = ports.iter().map(Port::number).collect();
+        let port_count: Vec<Port> = (0..50).map(|_| Port::reserve().unwrap()).collect();
+        let mut numbers: Vec<u16> = port_count.iter().map(Port::number).collect();
         numbers.sort_unstable();
         numbers.dedup();
         assert_eq!(numbers.len(), 50);

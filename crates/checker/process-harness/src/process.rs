@@ -161,6 +161,7 @@ impl Process {
 
     /// Reads the log from `offset` on, and advances `offset`. A line that is still being written is left out.
     fn read_lines(&self, offset: &mut u64) -> String {
+        // After the exit, an unterminated last line will not grow any more.
         let is_complete = self.ended().is_some();
         let length = self.log.metadata().map_or(0, |metadata| metadata.len());
         let mut bytes = vec![0; length.saturating_sub(*offset) as usize];

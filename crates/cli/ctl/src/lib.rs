@@ -17,6 +17,7 @@
 //! - A *tenant* is a key prefix with its own quota. A *folder* is a key prefix that ends with a separator,
 //!   usually a slash.
 //! - An *overview* is the response to Cairn's `Overview` RPC, a more detailed status of one server.
+//! - A *process* is a running server, whether member or replica.
 //! - A *link* is a connection to one server whose identity is known. An endpoint is *named* if it is in
 //!   `--endpoints`.
 //! - A *scan* contacts all members of a cluster. Its *anchor* is the server whose member list it uses.
@@ -25,6 +26,10 @@
 //! - A *plan* lists what `undo` or `import` will write, with one *step* for each key. An undo restores the
 //!   state at revision `to` (`--to`), and reverts changes up to revision `seen` (`--seen`), at which the plan
 //!   was made. Keys that were written after `seen` are left alone.
+//! - A *scope* is the set of keys that the prefix and the selecting flags of `log`, `diff` or `undo` name.
+//! - A *timeline* is one line of history in a cluster's backups; a restore begins a new one. A *route* is the
+//!   full backup and the later files that are replayed to reach a revision.
+//! - A *fenced* cluster refuses writes, because a standby was promoted to replace it.
 //! - For Kubernetes' data, a *root* is an API server's `--etcd-prefix`, and a *definition* is a
 //!   CustomResourceDefinition. A *container* is a Namespace or a definition: deleting it deletes the objects
 //!   in it. The *mark* is the write that sets an object's `deletionTimestamp`.

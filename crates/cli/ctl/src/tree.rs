@@ -24,6 +24,8 @@ pub fn with_etcdctl(root: &Command) -> Command {
     Command { below: merged(root.below, ETCDCTL.below, group::ETCD), ..*root }
 }
 
+/// Returns the commands `own`, with those of etcdctl's commands `others` whose names are free. Families of
+/// the same name are merged. An added command is listed under `group`, and becomes an alias.
 fn merged(own: &[Command], others: &[Command], group: &'static str) -> &'static [Command] {
     let renamed = |text: &str| -> &'static str { text.replace("etcdctl ", "cairn ").leak() };
     let mut all: Vec<Command> = own.iter().map(|command| Command { ..*command }).collect();
@@ -89,6 +91,7 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     }
     let mut flags = Flags::new(known(&path));
     let args = flags.parse(&rest).map_err(|error| invalid_flag(&path, &error))?;
+    // The usage of a command for files names its arguments in angle brackets.
     let accepts_arguments = is_client(command) || command.usage.contains('<');
     match (command.run, args.first()) {
         _ if flags.is_set("help") => {}
@@ -105,6 +108,7 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
             let others = line.iter().filter(|word| *word != "help").cloned();
             return parse(root, &Vec::from_iter(others.chain(["--help".to_owned()])));
         }
+        // `like` lists the subcommands with a similar name.
         (_, Some(word)) => return Err(unknown_command(&path, word, command.like(word).first().copied())),
     }
     if !is_etcdctl && !is_etcdctl_alias(command) && !flags.is_set("help") {
@@ -148,6 +152,7 @@ fn usage_failure(path: &[&'static Command], message: &str) -> Failure {
 
 fn invalid_flag(path: &[&'static Command], error: &FlagError) -> Failure {
     let mut message = error.to_string();
+    // In a pipe, the output of `etcdctl` must stay etcd's, which suggests no flag.
     let may_suggest = match path[0].name() {
         "etcdctl" => failure::is_terminal(),
         program => program == "cairn",

@@ -108,6 +108,8 @@ fn apply(call: &Call) -> Result<String, Failure> {
         goal.packages.push(observe::package(&path, &bytes).ok_or(Failure::args(why))?);
         packages.insert(path, bytes);
     }
+    // If the run fails while the cluster is being created, the message ends with the command that finishes
+    // the creation.
     converge(call, &goal, files, packages).map_err(|why| {
         if !Folder::open(dir).is_ok_and(|folder| folder.history.is_creating) {
             return why.into();
@@ -121,6 +123,7 @@ fn apply(call: &Call) -> Result<String, Failure> {
     })
 }
 
+/// Observes the machines and prints the plan. Unless this is a dry run, it then performs the confirmed plan.
 fn converge(
     call: &Call,
     goal: &Goal,
@@ -143,6 +146,7 @@ fn converge(
         began: Instant::now(),
     };
     connect(call, &mut real_world)?;
+    // From here on, the goal also names the new machines that cannot work, which the run leaves out.
     let (goal, mut plan) = fitness::first_plan(goal, &real_world.inspect()?)
         .map_err(|why| format!("{why}\nNo machine was changed."))?;
     print(&mut real_world, &plan);
@@ -162,6 +166,7 @@ fn converge(
     let mut folder = Folder::open(dir)?;
     run::outcome(&plan, folder.history.is_creating)?;
     if !is_dry && !goal.is_files_only {
+        // The history records that all machines now match the folder.
         goal.complete(&mut folder.history, &plan.absent);
         folder.save()?;
     }
@@ -173,8 +178,10 @@ fn converge(
 /// derived files, which records their digests before any machine has them.
 fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>), Failure> {
     let mut folder = Folder::open(dir)?;
+    // `lists` has the members, and then the standbys.
     let lists = folder.lists()?;
     let mut hosts = lists.concat();
+    // A machine that is listed again no longer counts as removed.
     folder.history.forget(&hosts);
     let all = Hosts::from_iter(hosts.iter().chain(&folder.history.removed).cloned());
     hosts.retain(|host| !folder.is_revoked(host));
@@ -190,15 +197,17 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
         )
         .into());
     }
+    // The run fails here if it would overwrite a revocation list that was not written from this folder.
     folder.record.check_lists(&files::machines(&folder.certs))?;
     let (mut files, warnings) = folder.settings(&hosts)?;
     eprint!("{warnings}{}", folder.warnings());
+    // Each machine's certificates, keys and revocation lists are added to its settings.
     folder.complete(&mut files)?;
     if !call.flags.is_set("dry-run") {
         folder.write(&files)?;
     }
-    // The wanted settings always have the state `existing`. Only the step that creates the cluster installs
-    // `new`.
+    // `STATE` is `ETCD_INITIAL_CLUSTER_STATE`, which the folder sets to `existing` once the cluster has run.
+    // The wanted settings always have that value. Only the step that creates the cluster installs `new`.
     let exists = folder.shared.get(STATE) == "existing";
     folder.shared.set(STATE, "existing");
     let mut configs = BTreeMap::new();
@@ -238,7 +247,7 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
 /// opened one after the other, since `ssh` may prompt the operator. Listed machines come before removed ones.
 fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
     let goal = real_world.goal;
-    let run = files::random(2)?;
+    let run_id = files::random(2)?;
     let mut password = None;
     for host in goal.contacted() {
         let is_absent = goal.history.absent.contains(host);
@@ -248,25 +257,29 @@ fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
             Err(ssh::OpenError::Fatal(why)) if !is_absent => return Err(why),
             opened => opened.map_err(|error| error.to_string()),
         };
-        let session =
-            match opened.and_then(|mut session| Ok((session.call(&[vec!["enter", &run, host]])?, session))) {
-                Ok((twin, _)) if !twin.is_empty() && goal.configs.contains_key(host) => {
-                    return Err(format!(
-                        "{twin} and {host} are the same machine when reached over SSH. Correct the addresses \
+        // The remote function `enter` marks the machine with this run's ID and the host. If this run has
+        // already reached the same machine under another host, it prints that host, the `twin`.
+        let session = match opened
+            .and_then(|mut session| Ok((session.call(&[vec!["enter", &run_id, host]])?, session)))
+        {
+            Ok((twin, _)) if !twin.is_empty() && goal.configs.contains_key(host) => {
+                return Err(format!(
+                    "{twin} and {host} are the same machine when reached over SSH. Correct the addresses \
                          in `cairn init`, or your SSH configuration"
-                    ));
-                }
-                Ok((twin, _)) if !twin.is_empty() => {
-                    real_world.reused.insert(host.clone());
-                    continue;
-                }
-                Ok((_, session)) if call.flags.is_set("dry-run") => Ok(session),
-                Ok((_, mut session)) => match session.lock() {
-                    Err(why) if !is_absent && !session.is_lost() => return Err(format!("{host}: {why}")),
-                    result => result.map(|_| session),
-                },
-                Err(why) => Err(why),
-            };
+                ));
+            }
+            Ok((twin, _)) if !twin.is_empty() => {
+                // The address of this removed machine now leads to another machine of this run.
+                real_world.reused.insert(host.clone());
+                continue;
+            }
+            Ok((_, session)) if call.flags.is_set("dry-run") => Ok(session),
+            Ok((_, mut session)) => match session.lock() {
+                Err(why) if !is_absent && !session.is_lost() => return Err(format!("{host}: {why}")),
+                result => result.map(|_| session),
+            },
+            Err(why) => Err(why),
+        };
         if let (Err(why), false) = (&session, is_absent) {
             eprintln!("warning: {host} is unreachable: {why}");
         }

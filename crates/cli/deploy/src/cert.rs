@@ -47,6 +47,7 @@ pub static COMMANDS: [Command; 5] = [
 /// Creates the certificate and its key. Returns the text with their file names, and with the flags that use
 /// them.
 fn run(call: &Call) -> Result<String, Failure> {
+    // The subcommand is `server`, `peer` or `client`.
     let kind = call.name;
     let dir = call.flags.text("dir");
     let (name, hosts) = match (kind, &call.args[..]) {
@@ -74,6 +75,8 @@ fn run(call: &Call) -> Result<String, Failure> {
     {
         eprintln!("overwriting {file}");
     }
+    // The owners are the names by which `cert revoke` finds the certificate. The names that `all_hosts` adds
+    // count only if no host was given, and then only the first.
     let owners = match holder {
         Holder::Client(user) => vec![Owner::User(user.to_owned())],
         _ if call.args.is_empty() => hosts.iter().take(1).map(|own| Owner::machine(own)).collect(),
@@ -81,6 +84,8 @@ fn run(call: &Call) -> Result<String, Failure> {
     };
     let certs = Path::new(dir);
     files::create(certs, 0o777)?;
+    // The record also imports the certificates in the machines' directories, if `certs` is part of a cluster
+    // folder.
     let mut record = Record::open(certs, &files::machines(certs))?;
     let made =
         record.issue(signer, (certs, name), holder, owners, call.flags.is_set("force")).map_err(|error| {
@@ -91,6 +96,7 @@ fn run(call: &Call) -> Result<String, Failure> {
                 error => error.to_string(),
             }
         })?;
+    // This is the base name of the CA's files: `ca` or `peer-ca`.
     let (ca_name, _) = holder.ca_names();
     let [ca, cert, key] = [format!("{dir}/{ca_name}.crt"), cert, key].map(|file| quoted(&file));
     let flags = match holder {

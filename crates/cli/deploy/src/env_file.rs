@@ -22,7 +22,9 @@ pub(crate) fn flag_of(name: &str) -> Option<&'static Flag> {
 /// A line that is neither blank nor a comment, with the lines that continue it.
 #[derive(Clone, Default)]
 pub(crate) struct Assignment {
+    /// The assignment's bytes in the file.
     pub span: Range<usize>,
+    /// The number of the first line, counted from 1.
     pub line: usize,
     pub name: String,
     pub value: String,
@@ -34,6 +36,7 @@ pub(crate) struct Assignment {
 }
 
 impl Assignment {
+    /// Whether the name is valid for a variable.
     fn has_name(&self) -> bool {
         self.name.starts_with(|c: char| !c.is_ascii_digit())
             && self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -86,7 +89,9 @@ impl Assignment {
         } else if self.has_open_quote {
             return Err(format!("the value of {name} lacks its closing quote"));
         }
-        let is_plain = |flag: &Flag| match flag.kind {
+        // The value of such a flag never contains a `#`, so a `#` must begin a comment. In other values, such
+        // as secrets and paths, it could be meant literally.
+        let never_contains_hash = |flag: &Flag| match flag.kind {
             Kind::Text | Kind::List | Kind::Set => {
                 ["-limit", "-retention", "-schedule", "-history", "-level"]
                     .iter()
@@ -96,7 +101,7 @@ impl Assignment {
         };
         let value = match self.comment {
             None => &self.value,
-            Some(at) if flag.is_some_and(is_plain) => &self.value[..at],
+            Some(at) if flag.is_some_and(never_contains_hash) => &self.value[..at],
             Some(_) => {
                 return Err(format!(
                     "systemd would read the # and the text after it as part of the value of {name}. Move the \
@@ -106,6 +111,7 @@ impl Assignment {
         };
         match flag {
             Some(flag) if !value.is_empty() => {
+                // This validates the value, and returns it in its canonical spelling.
                 settings::config::spelled(flag, value).map_err(|why| format!("{name}: {why}"))
             }
             _ => Ok(value.to_owned()),
@@ -113,6 +119,7 @@ impl Assignment {
     }
 }
 
+/// Parses all lines that are neither blank nor comments. A line without `=` yields an empty name.
 pub(crate) fn assignments(text: &str) -> Vec<Assignment> {
     let mut found = Vec::new();
     let mut end = 0;
@@ -161,6 +168,7 @@ pub(crate) fn corrected(text: &str) -> Result<String, (usize, String)> {
     for one in assignments(text) {
         let intended_value = one.intended_value().map_err(|why| (one.line, why))?;
         result += &comments(&text[end..one.span.start]);
+        // A trailing comment moves to its own line above the assignment.
         result.extend(one.comment.map(|at| format!("{}\n", one.value[at..].trim_matches([' ', '\t', '\\']))));
         result += &line(&one.name, &intended_value);
         end = one.span.end;

@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 /// clients' first.
 pub(crate) const ISSUED: [&str; 8] =
     ["ca.crt", "peer-ca.crt", "server.crt", "server.key", "peer.crt", "peer.key", "ca.crl", "peer-ca.crl"];
+/// The file with the settings that all machines share.
 pub(crate) const SHARED: &str = "cluster.env";
 
 pub(crate) const PRIVATE: u32 = 0o600;
@@ -20,6 +21,7 @@ pub(crate) const PUBLIC: u32 = 0o644;
 
 /// Returns the cluster folder that `certs` belongs to, if `certs` is the `certs` directory of one.
 pub(crate) fn cluster_of(certs: &Path) -> Option<PathBuf> {
+    // Both paths are tried, because `certs` may be `.` or a symbolic link.
     let spellings = [certs.to_owned(), certs.canonicalize().ok()?];
     let mut above = spellings.iter().filter(|path| path.ends_with("certs")).filter_map(|path| path.parent());
     let dir = above.find(|dir| dir.join(SHARED).exists())?;
@@ -36,17 +38,19 @@ pub(crate) fn is_machine(folder: &Path) -> bool {
 }
 
 pub(crate) fn create(dir: &Path, mode: u32) -> Result<(), String> {
-    DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(|error| about(dir, &error))
+    DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(|error| file_error(dir, &error))
 }
 
 pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
+/// Whether a file is a certificate or a revocation list, which everyone may read.
 pub(crate) fn is_public(name: &str) -> bool {
     ISSUED.contains(&name) && !name.ends_with(".key")
 }
 
+/// Whether a file is a revocation list.
 pub(crate) fn is_list(name: &str) -> bool {
     ISSUED[6..].contains(&name)
 }
@@ -63,7 +67,7 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
 }
 
 pub(crate) fn bytes(file: &Path) -> Result<Vec<u8>, String> {
-    fs::read(file).map_err(|error| about(file, &error))
+    fs::read(file).map_err(|error| file_error(file, &error))
 }
 
 /// The files of a directory, without hidden ones and editors' copies.
@@ -78,8 +82,9 @@ pub(crate) fn all(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, String> {
 pub(crate) fn read(file: &Path) -> Result<String, String> {
     let bytes = match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        bytes => bytes.map_err(|error| about(file, &error))?,
+        bytes => bytes.map_err(|error| file_error(file, &error))?,
     };
+    // `decode` switches to UTF-16 at a byte order mark. Its third result is true if the bytes are malformed.
     match encoding_rs::UTF_8.decode(&bytes) {
         (text, _, false) => Ok(text.replace("\r\n", "\n")),
         (_, encoding, true) => {
@@ -107,9 +112,9 @@ pub(crate) fn write(
         file.persist(&path)?;
         Ok(())
     };
-    replace().map_err(|error| about(&path, &error))
+    replace().map_err(|error| file_error(&path, &error))
 }
 
-fn about(path: &Path, error: &io::Error) -> String {
+fn file_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {}", path.display(), go_compat::system_words(error))
 }

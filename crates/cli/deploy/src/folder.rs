@@ -72,6 +72,7 @@ pub(crate) struct Folder {
     pub dir: PathBuf,
     /// The absolute path of the directory with the CAs.
     pub certs: PathBuf,
+    /// The text of `cluster.env`.
     pub shared: Shared,
     pub history: FolderHistory,
     pub record: Record,
@@ -90,6 +91,7 @@ impl Folder {
         let certs = std::path::absolute(dir).map_err(|error| format!("--dir: {error}"))?.join("certs");
         let record = Record::open(&certs, &files::machines(&certs))?;
         // A first run that is interrupted before it has written the settings leaves only certificates.
+        // The folder counts as used if it has anything else of its own.
         let is_used = RESERVED.iter().any(|name| *name != "certs" && dir.join(name).exists())
             || entries(dir).any(|entry| files::is_machine(&entry));
         let advice = "restore the file from a backup of the cluster folder";
@@ -102,7 +104,9 @@ impl Folder {
             }
         }
         let mut shared = if is_used { Shared(read(&dir.join(SHARED))?) } else { Shared::new()? };
+        // Only the syntax check matters here. The corrected text is derived again for each machine.
         check::corrected(&dir.join(SHARED), &shared.0)?;
+        // The variables that name the revocation lists are added if they are missing.
         shared.add_lists();
         let history = match read(&dir.join(HISTORY))?.as_str() {
             "" => FolderHistory::default(),
@@ -122,6 +126,7 @@ impl Folder {
     /// The members and the standbys.
     pub(crate) fn lists(&self) -> Result<[Vec<String>; 2], String> {
         let [members, standbys] = [JOIN, STANDBYS].map(|name| self.shared.get(name));
+        // Parsing both lists together detects a host that is in both.
         parse_hosts(&format!("{members},{standbys}"))
             .map_err(|why| format!("{JOIN} or {STANDBYS} in {SHARED}: {why}"))?;
         Ok([parse_hosts(&members)?, parse_hosts(&standbys)?])
@@ -138,6 +143,7 @@ impl Folder {
         let mut warnings = BTreeSet::new();
         let mut all = BTreeMap::new();
         for host in hosts {
+            // These are the generated lines before and after the shared settings.
             let around = texts::generated(host, &members, &standbys);
             all.insert(host.clone(), check::machine(self, host, hosts, &around, &mut warnings)?);
         }
@@ -161,6 +167,8 @@ impl Folder {
         Ok(())
     }
 
+    /// Adds the digests of a machine's files to the history, so that `apply` can tell them from outside
+    /// changes. Revocation lists are left out, because each signing changes them.
     fn remember(&mut self, host: &str, files: &Files) {
         let written = self.history.written.entry(host.to_owned()).or_default();
         for (name, bytes) in files {
@@ -173,6 +181,8 @@ impl Folder {
         }
     }
 
+    /// Writes the revocation lists, the folder's state, the files of `machines`, and the files for clients
+    /// and Prometheus.
     pub(crate) fn write(&mut self, machines: &BTreeMap<String, Files>) -> Result<(), String> {
         self.record.write_lists(&Vec::from_iter(machines.keys().map(|host| self.dir.join(host))))?;
         self.save()?;

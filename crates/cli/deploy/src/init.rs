@@ -54,10 +54,12 @@ fn run(call: &Call) -> Result<String, Failure> {
     let dir = Folder::named(call);
     let mut folder = Folder::open(dir)?;
     let certs = folder.certs.clone();
+    // `known` has the members and the standbys before the change, and `lists` has them after it.
     let known = folder.lists()?;
     let signer = cert::signer(call, &certs)?;
     change_lists(call, &mut folder)?;
     let lists = folder.lists()?;
+    // All certificates are renewed if the command changes no machine, or if it sets a new lifetime.
     let renews = lists == known && !call.flags.is_given("remove") || call.flags.is_given("days");
     if call.flags.is_given("backup-url") {
         folder.shared.set_backup_url(call.flags.text("backup-url"))?;
@@ -79,6 +81,8 @@ fn run(call: &Call) -> Result<String, Failure> {
             "--reissue: the cluster folder does not list {host} as a member or standby"
         )));
     }
+    // A machine that the operator has revoked may be controlled by an intruder, so it gets certificates only
+    // with `--reissue`.
     for host in hosts.extract_if(.., |host| folder.record.distrusts(host) && !reissued.contains(host)) {
         notes += &format!(
             "Left out {host}, whose certificates are revoked. To remove the machine, pass --remove {host}. \
@@ -104,6 +108,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     notes += folder.record.incomplete_warning().unwrap_or_default();
     let (mut machines, warnings) = folder.settings(&hosts)?;
     eprint!("{warnings}");
+    // The command fails here if it would overwrite a revocation list that was not written from this folder.
     folder.record.check_lists(&files::machines(&certs))?;
 
     let mut issue = |dir: &Path, name: &str, holder: Holder<'_>, owner, is_new: bool| {
@@ -116,6 +121,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         }
         Ok::<_, String>(())
     };
+    // If the folder had no members before, the cluster is new, and all users get new certificates.
     for user in &users {
         issue(&certs, user, Holder::Client(user), Owner::User(user.clone()), known[0].is_empty())?;
     }
@@ -125,18 +131,22 @@ fn run(call: &Call) -> Result<String, Failure> {
         issue(&dir.join(host), "server", Holder::Server(&names), Owner::machine(host), is_new)?;
         issue(&dir.join(host), "peer", Holder::Peer(&names), Owner::machine(host), is_new)?;
     }
+    // Each machine's certificates, keys and revocation lists are added to its settings.
     folder.complete(&mut machines)?;
     let is_new = !dir.join(files::SHARED).exists();
     folder.write(&machines)?;
     folder.write_client(&hosts)?;
     keep_out_of_git(dir)?;
 
+    // `Steps` formats the instructions for the operator: how to create the cluster, or how to apply the
+    // change.
     let steps = Steps { folder: &folder, lists: &lists, has_kubernetes: users.contains(KUBERNETES) };
     write(dir, "steps.txt", &steps.create(), PRIVATE)?;
     let next = if is_new { steps.create() } else { steps.change(&known, renews) };
     Ok(format!("{}{notes}\n{next}", steps.summary(is_new, &expiry(&certs))))
 }
 
+/// The hosts in the value of a flag.
 fn listed(call: &Call, flag: &str) -> Result<Vec<String>, Failure> {
     hosts_in(&call.flags.words(flag))
 }
@@ -154,6 +164,7 @@ fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
     let given = hosts_in(&call.args)?;
     let added = listed(call, "standby")?;
     let removed = listed(call, "remove")?;
+    // Parsing all hosts together rejects a host that is given in two roles.
     hosts_in(&[&given[..], &added, &removed].concat())?;
     if call.flags.is_set("promoted") {
         if standbys.is_empty() {
@@ -199,6 +210,7 @@ To create a separate cluster, choose another --dir.",
     folder.shared.set(JOIN, &members.join(","));
     folder.shared.set(STANDBYS, &standbys.join(","));
     folder.history.removed.extend(removed);
+    // A machine that is listed again no longer counts as removed.
     folder.history.forget(&[members, standbys].concat());
     Ok(())
 }
@@ -217,5 +229,6 @@ fn expiry(certs: &Path) -> String {
     let [cert_file, trusted_ca_file] = ["root.crt", "ca.crt"].map(|name| Some(certs.join(name)));
     let files =
         tls::CertificateFiles::of(&tls::Settings { cert_file, trusted_ca_file, ..Default::default() });
+    // `expiries` yields the expiry of the certificate and that of its CA.
     timespec::Time::local(files.expiries(0).iter().map(|expiry| expiry.time).min().unwrap_or_default()).date()
 }

@@ -11,14 +11,18 @@
 //!
 //! - A *machine* is identified by its *host*, a DNS name or an IP address. It is *listed* if the folder has
 //!   it as a member or a standby. A *standby* is a replica that copies the cluster without being a member, so
-//!   that it can be promoted.
+//!   that it can be promoted. A *removed* machine was taken off the folder's lists. It is *absent* if it is
+//!   out of the cluster, but was unreachable, so that its service is not disabled yet. The folder's *history*
+//!   remembers these machines, and the digests of the files that were written for each machine.
 //! - The *goal* is what the folder and the command line want. The *facts* are what `apply` has observed over
 //!   SSH and at the client ports.
 //! - The *settings* are the variables in a machine's `cairn.env`. They derive from the folder's
 //!   `cluster.env`. The *unit* is `cairn.service`.
 //! - There are two CAs, for clients (`ca`) and for peers (`peer-ca`), each with a revocation *list*. An array
-//!   of two has the clients' first.
-//! - The *share* is a directory for backups that all members mount.
+//!   with one item for each CA has the clients' item first. The folder's *record* has all certificates that
+//!   the CAs have issued and revoked.
+//! - The *share* is a directory for backups that all members mount. A machine is *in use* if it has data or
+//!   runs a server, and *reached* if it is listed and `apply` could observe it over SSH.
 //!
 //! | module | what it does |
 //! |---|---|

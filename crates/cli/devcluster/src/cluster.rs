@@ -1,4 +1,8 @@
 //! Performs controls, and waits for their effects.
+//!
+//! A [`Node`] is one member with its ports, and its [`Process`] exists while it is not killed.
+//! `process.controls()` gives access to the server's test hooks, and `node.switches` are flags that the
+//! server reads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -101,8 +105,10 @@ impl Cluster {
                 return cluster.all_serve().await;
             }
             poll_until(|| cluster.is_connected()).await;
+            // The first member campaigns at once, which saves an election timeout.
             cluster.running().take(1).for_each(|(_, process)| process.controls().campaign());
             cluster.settle().await?;
+            // The new leader sets the cluster version with a Raft entry, which all members must have applied.
             poll_until(|| cluster.running().all(|(_, up)| up.handle.member().cluster().version.is_some()))
                 .await;
             Ok(())
@@ -259,6 +265,7 @@ impl Cluster {
         accepted(leader.run(|controls| controls.expire(lease)).await)?;
         // The holder must not learn of the expiry while a running member still has its keys.
         self.settle().await?;
+        // `report_expiry` informs the lease's keep-alive streams without waiting for their next renewal.
         self.nodes.iter().for_each(|node| node.switches.report_expiry(lease));
         Ok(Effect::ExpiredLeases(1))
     }
@@ -272,6 +279,7 @@ impl Cluster {
         }
         let index = self.find(member.unwrap_or("leader")).await?;
         let node = &mut self.nodes[index];
+        // A paused or partitioned member can still be killed. Any other fault needs a member without one.
         let is_possible = node.state == State::Running || fault == Fault::Killed && node.process.is_some();
         if !is_possible {
             return Err(Error::Conflict(format!("{} is already {}", node.name, node.state.name())));
@@ -353,6 +361,8 @@ impl Cluster {
     }
 
     fn leader(&self) -> Option<(&Node, &Process)> {
+        // A member is primary while it leads and expires leases. A deposed leader may not know yet, so the
+        // highest term decides.
         let leaders = self.running().filter(|(_, process)| process.controls().is_primary());
         leaders.max_by_key(|(_, process)| process.handle.member().raft().term())
     }
@@ -383,7 +393,7 @@ impl Cluster {
             > cluster.members.keys().filter(|id| is_voter(id)).count()
     }
 
-    /// Whether each running member has a stream from all the others.
+    /// Whether each running member has an active peer connection from every other running member.
     fn is_connected(&self) -> bool {
         self.running().all(|(node, process)| {
             let mut others = self.running().filter(|(other, _)| other.id != node.id);
@@ -444,6 +454,8 @@ impl Cluster {
                 if follows == node.id || node.state != State::Running || !is_running(follows) {
                     process.controls().suspect_leader();
                 }
+                // This member has no usable leader. It must know that (ID 0), and if it belongs to a quorum,
+                // it must still find the new leader.
                 is_settled &= follows == 0 && !(has_quorum && node.state == State::Running);
             }
         }
@@ -451,6 +463,7 @@ impl Cluster {
     }
 }
 
+/// Converts the outcome of a proposal into an error if Raft failed, or if the state machine rejected it.
 fn accepted(outcome: Proposed) -> Result<(), Error> {
     outcome?.map_err(|rejection| Error::Conflict(rejection.to_string()))
 }
@@ -461,6 +474,7 @@ async fn poll_until(mut condition: impl FnMut() -> bool) {
     }
 }
 
+/// Runs `work` for at most [`TIMEOUT`]. `effect` completes the message "timed out waiting until".
 async fn within<T>(effect: &'static str, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or(Err(Error::Timeout(effect)))
 }

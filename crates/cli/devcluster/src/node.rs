@@ -199,6 +199,7 @@ impl Node {
         // No request may pass before `set` has applied a hold.
         clients.set(Traffic::Stalls);
         let member = MemberConfig {
+            // The name and URLs that the member publishes to the cluster.
             duties: ControllerSettings {
                 name: self.name.clone(),
                 client_urls: vec![self.client_url()],
@@ -214,8 +215,8 @@ impl Node {
             // All members are created together, so there is no need to check whether the others already know
             // this one.
             bootstrap_timeout: Duration::ZERO,
-            // A restarted member without a quorum responds to probes at once. With a quorum the cluster waits
-            // until it is ready.
+            // A restarted member may have no quorum, and must still respond to clients at once, so it does
+            // not wait to be ready. If it has a quorum, the control `restart` does that waiting.
             ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
             ..MemberConfig::new(directory.join(&self.name))
         };
@@ -260,6 +261,7 @@ impl Node {
         } else {
             clients
         });
+        // The member is killed or removed.
         if peers == Traffic::Breaks {
             // Without peers the member does not try to transfer its leadership, so the others see a crash.
             process.handle.member().peers().remove_all();

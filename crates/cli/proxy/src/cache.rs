@@ -24,10 +24,10 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// The cached responses, by their encoded requests.
 #[derive(Debug, Default)]
-pub(crate) struct Cache(Mutex<Kept>);
+pub(crate) struct Cache(Mutex<Contents>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Contents {
     responses: HashMap<Bytes, CachedResponse>,
     /// The requests by the age of their responses, the oldest first.
     order: VecDeque<(Instant, Bytes)>,
@@ -51,10 +51,10 @@ impl Cache {
     }
 
     fn get_at(&self, request: &Bytes, revision: i64, now: Instant) -> Option<Bytes> {
-        let kept = self.0.lock();
-        let response = kept.responses.get(request)?;
-        let holds = response.revision >= revision && now < response.cached_at + MAX_AGE;
-        holds.then(|| response.encoded.clone())
+        let contents = self.0.lock();
+        let response = contents.responses.get(request)?;
+        let is_usable = response.revision >= revision && now < response.cached_at + MAX_AGE;
+        is_usable.then(|| response.encoded.clone())
     }
 
     /// How often the cache was cleared. Read it before forwarding a request, and pass it to [`Cache::put`].
@@ -76,37 +76,40 @@ impl Cache {
         generation: u64,
         now: Instant,
     ) -> usize {
-        let mut kept = self.0.lock();
+        let mut contents = self.0.lock();
         let size = request.len() + encoded.len();
-        if size <= MAX_BYTES / 16 && generation == kept.generation {
-            // Copied, since slices would keep the whole buffer of the connection.
+        // A very large response is not cached, because it would evict many others.
+        if size <= MAX_BYTES / 16 && generation == contents.generation {
+            // The bytes are copied, since a slice would keep the connection's whole receive buffer alive.
             let request = Bytes::copy_from_slice(request);
             let encoded = Bytes::copy_from_slice(encoded);
-            kept.forget(&request);
-            kept.bytes += size;
-            kept.order.push_back((now, request.clone()));
-            kept.responses.insert(request, CachedResponse { encoded, revision, cached_at: now });
+            contents.forget(&request);
+            contents.bytes += size;
+            contents.order.push_back((now, request.clone()));
+            contents.responses.insert(request, CachedResponse { encoded, revision, cached_at: now });
         }
-        while let Some((cached_at, request)) = kept.order.front().cloned()
-            && (kept.order.len() > MAX_RESPONSES || kept.bytes > MAX_BYTES || cached_at + MAX_AGE <= now)
+        while let Some((cached_at, request)) = contents.order.front().cloned()
+            && (contents.order.len() > MAX_RESPONSES
+                || contents.bytes > MAX_BYTES
+                || cached_at + MAX_AGE <= now)
         {
-            kept.order.pop_front();
+            contents.order.pop_front();
             // The request may have been cached again since, and that newer response must stay.
-            if kept.responses.get(&request).is_some_and(|response| response.cached_at == cached_at) {
-                kept.forget(&request);
+            if contents.responses.get(&request).is_some_and(|response| response.cached_at == cached_at) {
+                contents.forget(&request);
             }
         }
-        kept.responses.len()
+        contents.responses.len()
     }
 
     /// Removes all responses, after a compaction or a change of permissions.
     pub(crate) fn clear(&self) {
-        let mut kept = self.0.lock();
-        *kept = Kept { generation: kept.generation + 1, ..Kept::default() };
+        let mut contents = self.0.lock();
+        *contents = Contents { generation: contents.generation + 1, ..Contents::default() };
     }
 }
 
-impl Kept {
+impl Contents {
     fn forget(&mut self, request: &Bytes) {
         if let Some(response) = self.responses.remove(request) {
             self.bytes -= request.len() + response.encoded.len();

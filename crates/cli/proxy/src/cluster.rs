@@ -24,6 +24,7 @@ impl Members {
     /// Lists the proxies as members. The request is forwarded in any case, since the cluster checks the
     /// client's permission.
     pub(crate) async fn list(&self, metadata: &MetadataMap, request: Bytes) -> Result<Bytes, Status> {
+        // The request is decoded only to reject a malformed one.
         decode::<MemberListRequest>(request.clone())?;
         let response = self.upstream.pass(Method::MemberList, metadata, request).await?;
         if self.advertised.is_empty() {
@@ -34,6 +35,7 @@ impl Members {
             Some(registry) => registry.proxies(metadata).await,
             None => Vec::new(),
         };
+        // If no proxy is registered, this proxy lists only itself.
         let own = || vec![(register::hostname(), self.advertised.clone())];
         let proxies = if registered.is_empty() { own() } else { registered };
         let members = proxies.into_iter().map(|(name, url)| Member {

@@ -28,6 +28,7 @@ pub struct Command {
     pub start: &'static str,
     /// The flags of `start`.
     pub flags: &'static [Flag],
+    /// Builds the proxy's settings from the parsed flags.
     read: fn(&Flags) -> Result<Proxy, String>,
 }
 
@@ -190,8 +191,9 @@ pub fn read(program: &str, line: &[String]) -> ParsedCommand {
     };
     let mut flags = Flags::new(command.flags.iter().chain([&HELP]).collect());
     let words = flags.parse(&line[1..]).map_err(|error| error.to_string()).and_then(|words| {
-        let starts = words.iter().any(|word| word == "start");
-        match command.flags.iter().find(|flag| !starts && flags.is_given(flag.name)) {
+        // As in etcd, the flags belong to `start`, and are unknown without that subcommand.
+        let has_start = words.iter().any(|word| word == "start");
+        match command.flags.iter().find(|flag| !has_start && flags.is_given(flag.name)) {
             Some(flag) => Err(format!("unknown flag: --{}", flag.name)),
             None => Ok(words),
         }

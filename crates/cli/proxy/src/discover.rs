@@ -20,9 +20,10 @@ pub(crate) struct Discovery {
 }
 
 /// How long connecting to an endpoint may last.
-const LIMIT: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Discovery {
+    /// Reads the flags. `ca` is the name of the flag with the CA file, which differs between the two proxies.
     pub(crate) fn new(flags: &Flags, ca: &str) -> Discovery {
         Discovery {
             domain: flags.text("discovery-srv").to_owned(),
@@ -68,7 +69,13 @@ impl Discovery {
         let trusted = (!self.ca.is_empty()).then(|| (&self.ca).into());
         let settings = tls::Settings { trusted_ca_file: trusted, ..tls::Settings::default() };
         let tls = tls::Client::new(settings).map_err(|error| error.to_string())?.speaking(&["h2"]);
-        Ok(Settings { tls: tls.expecting(self.domain.clone()), dial_timeout: LIMIT, ..Settings::default() })
+        // An endpoint's certificate must be valid for the discovery domain, because the host in an SRV record
+        // could be forged.
+        Ok(Settings {
+            tls: tls.expecting(self.domain.clone()),
+            dial_timeout: DIAL_TIMEOUT,
+            ..Settings::default()
+        })
     }
 
     /// The reason if an endpoint is not trusted. Without a CA file, an HTTPS endpoint only has to accept a
@@ -77,6 +84,7 @@ impl Discovery {
         let Some(address) = url.strip_prefix("https://") else {
             return Some("the endpoint is insecure".to_owned());
         };
+        // An address without a scheme is probed without a TLS handshake.
         let tried = if self.ca.is_empty() { address } else { url };
         web::reach(settings, tried).await.err().map(|error| error.to_string())
     }

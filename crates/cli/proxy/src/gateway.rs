@@ -23,7 +23,7 @@ use crate::relay::Relay;
 use crate::{Running, address};
 
 /// How long an endpoint has to accept a connection.
-const DIAL: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retry delay if `--retry-delay` is zero, as in etcd.
 const DEFAULT_DELAY: Duration = Duration::from_secs(5 * 60);
@@ -58,6 +58,8 @@ impl Config {
         let records: Vec<Service> = if discovered.is_empty() {
             self.endpoints
         } else {
+            // Each endpoint becomes an SRV record whose target is a plain host name. Endpoints from the flag
+            // have that form already.
             let full =
                 |endpoint: ClientEndpoint| Service { target: endpoint.record.host(), ..endpoint.record };
             discovered.into_iter().map(full).collect()
@@ -67,6 +69,7 @@ impl Config {
         }
         let at = address(&self.listen).await?;
         refuse_loop(at, &records).await?;
+        // The two options are `SO_REUSEADDR` and `SO_REUSEPORT`.
         let listener = bind(at, false, false).map_err(|error| crate::bind_error(at, &error))?;
         // Each client needs a second connection to the cluster.
         let limit = ConnectionLimit::new((running.connections / 2).max(1));
@@ -111,8 +114,8 @@ fn record(endpoint: &str) -> Result<Service, String> {
 async fn refuse_loop(own: SocketAddr, records: &[Service]) -> Result<(), String> {
     // A socket for all addresses also listens on the loopback.
     let is_own = |address: &SocketAddr| {
-        let is_here = own.ip().is_unspecified() && address.ip().is_loopback();
-        own.port() == address.port() && (is_here || own.ip() == address.ip())
+        let reaches_wildcard = own.ip().is_unspecified() && address.ip().is_loopback();
+        own.port() == address.port() && (reaches_wildcard || own.ip() == address.ip())
     };
     for Service { target, port, .. } in records {
         let found = dns::lookup(target, *port).await;
@@ -139,7 +142,8 @@ impl Remote {
             let addresses = dns::lookup(&self.record.target, self.record.port).await?;
             TcpStream::connect(&addresses[..]).await
         };
-        let stream = timeout(DIAL, dialling).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+        let stream =
+            timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -147,7 +151,7 @@ impl Remote {
 
 struct Remotes {
     all: Vec<Remote>,
-    /// The number of connections so far.
+    /// How often an endpoint was picked so far. Each pick is one *turn*.
     turn: AtomicUsize,
 }
 
@@ -233,6 +237,7 @@ fn chosen(weights: &[u16], turn: usize) -> usize {
     // Multiplying by 2^32 divided by the golden ratio spreads the turns, so that an endpoint with a high
     // weight does not get them in a row.
     const STRIDE: usize = 0x9e37_79b1;
+    // `place` is a position within the round. Without weights, the endpoints simply take turns.
     let mut place = if shares.iter().all(|share| *share == 1) {
         turn % round
     } else {

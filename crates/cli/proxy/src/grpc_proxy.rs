@@ -33,7 +33,7 @@ use crate::{Running, address, bind_error};
 const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
 /// The timeout for listing the members, with `--endpoints-auto-sync-interval`.
-const SYNC: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a stopping proxy waits for the removal of its `--resolver-prefix` registration.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,6 +50,7 @@ pub struct Config {
     endpoints: Vec<String>,
     discovery: Discovery,
     sync_interval: Duration,
+    /// The settings for connections to the cluster, without the endpoints and TLS.
     dial: Settings,
     members_tls: tls::Settings,
     clients_tls: Option<tls::Settings>,
@@ -78,7 +79,7 @@ impl Config {
                         reads are then forwarded to the cluster, and serializable reads are cached"
                 .to_owned());
         }
-        let seconds = |name: &str| flags.duration(name);
+        let duration_of = |name: &str| flags.duration(name);
         let (members_tls, secure) = members_tls(flags)?;
         let (clients_tls, auto_tls) = clients_tls(flags)?;
         let size = |name: &str, usual: usize| match usize::try_from(flags.int(name)) {
@@ -86,25 +87,26 @@ impl Config {
             Ok(size) => size,
         };
         let dial = Settings {
-            keepalive_time: seconds("dial-keepalive-time"),
-            keepalive_timeout: match seconds("dial-keepalive-timeout") {
+            keepalive_time: duration_of("dial-keepalive-time"),
+            keepalive_timeout: match duration_of("dial-keepalive-timeout") {
                 Duration::ZERO => Duration::from_secs(20),
                 timeout => timeout,
             },
             keepalive_while_idle: flags.is_set("permit-without-stream"),
             max_request_bytes: size("max-send-bytes", 2 << 20),
             max_recv_bytes: size("max-recv-bytes", i32::MAX as usize),
-            // Each stream of a slow client occupies this much, and there can be thousands.
+            // The HTTP/2 window is small, because each stream of a slow client buffers a full window, and
+            // there can be thousands of them.
             stream_window: 1 << 20,
             secure,
             report,
             ..Settings::default()
         };
-        let timeout = seconds("grpc-keepalive-timeout");
+        let timeout = duration_of("grpc-keepalive-timeout");
         let http2 = Http2 {
             max_concurrent_streams: u32::try_from(flags.uint("max-concurrent-streams")).unwrap_or(u32::MAX),
-            keepalive_min_time: seconds("grpc-keepalive-min-time"),
-            keepalive_interval: seconds("grpc-keepalive-interval"),
+            keepalive_min_time: duration_of("grpc-keepalive-min-time"),
+            keepalive_interval: duration_of("grpc-keepalive-interval"),
             keepalive_timeout: if timeout.is_zero() { FOREVER } else { timeout },
         };
         Ok(Config {
@@ -112,7 +114,7 @@ impl Config {
             metrics: metrics_address(flags.text("metrics-addr"))?,
             endpoints: flags.words("endpoints"),
             discovery: Discovery::new(flags, "cacert"),
-            sync_interval: seconds("endpoints-auto-sync-interval"),
+            sync_interval: duration_of("endpoints-auto-sync-interval"),
             dial,
             members_tls,
             clients_tls,
@@ -137,10 +139,10 @@ impl Config {
     /// # Errors
     /// A certificate is invalid, or listening fails.
     pub(crate) async fn serve(self, resolver: &Resolver, running: Running) -> Result<(), String> {
-        let wrong = |error: tls::Error| error.to_string();
+        let to_message = |error: tls::Error| error.to_string();
         let clients_tls = self.clients_tls()?;
         let server =
-            clients_tls.map(|settings| Server::new(settings, &PROTOCOLS)).transpose().map_err(wrong)?;
+            clients_tls.map(|settings| Server::new(settings, &PROTOCOLS)).transpose().map_err(to_message)?;
         let limit = ConnectionLimit::new(running.connections);
         let acceptor = |is_secure: bool| match server.clone().filter(|_| is_secure) {
             Some(server) => Acceptor::tls(server),
@@ -172,6 +174,7 @@ impl Config {
                 let _ = stopped.wait_for(|stopped| *stopped).await;
             }
         };
+        // With `--resolver-prefix`, a task keeps this proxy registered until it stops.
         let registering = services
             .0
             .members
@@ -186,6 +189,7 @@ impl Config {
             tokio::spawn(serve(port, connections, stopping()));
         }
         let port = Port { listener, protocols: Protocols::All, handler: services };
+        // Client connections are spread over a pool of threads, which grows with the load.
         let threads = Threads::new(running.threads);
         let connections = Connections::new(self.http2.clone(), counters).on(Arc::clone(&threads));
         let serving = tokio::spawn(serve(port, connections, stopping()));
@@ -202,6 +206,8 @@ impl Config {
         let interval = self.sync_interval;
         let connect_again =
             async move || connect(&Settings { endpoints: client.endpoints(), ..settings }, interval).await;
+        // This serves until the stop. Meanwhile it starts the pool's other threads as needed, each with its
+        // own client of the cluster.
         shards::beside(threads, running.threads, connect_again, until_stopped).await;
         Ok(())
     }
@@ -283,6 +289,7 @@ impl Config {
     /// predecessor.
     async fn recover_ordering(&self, services: &Services) {
         tracing::info!("waiting for linearized read from cluster to recover ordering");
+        // The health check's linearizable read records the revision as a side effect.
         while let Err(error) = services.0.pages.read().await {
             tracing::warn!(error, "ordering recovery failed, retrying in 1s");
             sleep(Duration::from_secs(1)).await;
@@ -292,6 +299,7 @@ impl Config {
 
 async fn listen(at: &str, acceptor: Acceptor, limit: &ConnectionLimit) -> Result<Listener, String> {
     let at = address(at).await?;
+    // The two options are `SO_REUSEADDR` and `SO_REUSEPORT`.
     let listener = bind(at, false, false).map_err(|error| bind_error(at, &error))?;
     tracing::info!(address = %at, "listening for gRPC proxy client requests");
     Ok(Listener::tcp(listener, acceptor).limited(limit.clone()))
@@ -303,6 +311,7 @@ async fn serve<A: RequestHandler>(
     connections: Connections,
     stopping: impl Future<Output = ()>,
 ) {
+    // Accepted connections pass through a queue to the task that serves them.
     let (queue_sender, queue) = queue();
     tokio::join!(queue_sender.accept(port, stopping), connections.serve(queue));
 }
@@ -321,7 +330,7 @@ async fn sync_endpoints(client: Client, interval: Duration) {
     loop {
         sleep(interval).await;
         let before = client.endpoints();
-        match client.sync_endpoints(Some(Instant::now() + SYNC)).await {
+        match client.sync_endpoints(Some(Instant::now() + SYNC_TIMEOUT)).await {
             Ok(()) if client.endpoints() != before => {
                 tracing::info!(endpoints = ?client.endpoints(), "the cluster's endpoints have changed");
             }
@@ -331,12 +340,14 @@ async fn sync_endpoints(client: Client, interval: Duration) {
     }
 }
 
-/// Logs a failed attempt. Only for debugging, since the client gets the result of the call.
+/// Logs a failed attempt of a request to the cluster. The level is `debug`, since the client gets the final
+/// result anyway.
 fn report(failed: &FailedAttempt<'_>) {
     let FailedAttempt { endpoint, method, attempt, error } = failed;
     tracing::debug!(target = endpoint, method, attempt, error, "retrying of unary invoker failed");
 }
 
+/// Validates and returns `--resolver-prefix` and `--resolver-ttl`, if the proxy is to register itself.
 fn resolver(flags: &Flags) -> Result<Option<(String, i64)>, String> {
     let prefix = flags.text("resolver-prefix");
     let ttl = flags.int("resolver-ttl");
@@ -368,15 +379,17 @@ fn file(flags: &Flags, name: &str) -> Option<PathBuf> {
 
 /// The TLS settings for members, and whether endpoints without a scheme use TLS.
 fn members_tls(flags: &Flags) -> Result<(tls::Settings, bool), String> {
-    let skips = flags.is_set("insecure-skip-tls-verify");
+    let skips_verification = flags.is_set("insecure-skip-tls-verify");
     let settings = tls::Settings {
         cert_file: file(flags, "cert"),
         key_file: file(flags, "key"),
         trusted_ca_file: file(flags, "cacert"),
-        self_signed: skips,
+        // `self_signed` turns off the verification of the members' certificates.
+        self_signed: skips_verification,
         ..tls::Settings::default()
     };
-    let is_secure = skips || !settings.is_empty() || settings.trusted_ca_file.is_some();
+    // `is_empty` means that there is neither a certificate nor a key.
+    let is_secure = skips_verification || !settings.is_empty() || settings.trusted_ca_file.is_some();
     // Refuse a certificate with a common name: members would treat all clients of the proxy as that user.
     if let Some(cert) = &settings.cert_file {
         let names = tls::common_names(cert).map_err(|error| error.to_string())?;

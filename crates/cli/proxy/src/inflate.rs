@@ -47,6 +47,7 @@ fn take_message(received: &mut BytesMut, limit: usize) -> Result<Option<Bytes>, 
         return Ok(None);
     }
     let framed = received.split_to(PREFIX + length).freeze();
+    // This message is not compressed.
     if flag != 1 {
         return Ok(Some(framed));
     }

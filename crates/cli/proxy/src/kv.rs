@@ -14,7 +14,7 @@ use crate::seen::header_of;
 use crate::upstream::{Upstream, has_credentials};
 
 /// How often each endpoint is tried for a response that is new enough.
-const ROUNDS: usize = 5;
+const ATTEMPTS_PER_ENDPOINT: usize = 5;
 
 /// Serves `Range`.
 #[derive(Clone)]
@@ -40,6 +40,8 @@ impl Ranges {
         if !request.serializable {
             return self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
         }
+        // The cluster must check the permissions of each request with credentials. The second header requests
+        // compacted revisions that Cairn has kept, which other clients must not get from the cache.
         let may_cache =
             !has_credentials(metadata) && !metadata.contains_key(api::tenants::KEPT_HISTORY_HEADER);
         if let Some(response) =
@@ -49,11 +51,14 @@ impl Ranges {
             return Ok(response);
         }
         self.metrics.cache_misses.inc();
+        // The generation changes when the cache is cleared. A response that was requested before that is not
+        // cached.
         let generation = self.cache.generation();
         let response = self.forward_serializable(metadata, &encoded_request).await?;
         if may_cache {
-            let kept = self.cache.put(&encoded_request, &response, header_of(&response).revision, generation);
-            self.metrics.cache_keys.set(i64::try_from(kept).unwrap_or(i64::MAX));
+            let cached_count =
+                self.cache.put(&encoded_request, &response, header_of(&response).revision, generation);
+            self.metrics.cache_keys.set(i64::try_from(cached_count).unwrap_or(i64::MAX));
         }
         Ok(response)
     }
@@ -66,7 +71,7 @@ impl Ranges {
         encoded_request: &Bytes,
     ) -> Result<Bytes, Status> {
         let newest = if self.in_order { self.upstream.seen.revision() } else { 0 };
-        for _ in 0..=ROUNDS * self.upstream.client.endpoints().len() {
+        for _ in 0..=ATTEMPTS_PER_ENDPOINT * self.upstream.client.endpoints().len() {
             let response =
                 self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request.clone()).await?;
             if header_of(&response).revision >= newest {

@@ -13,6 +13,9 @@
 //! | `MemberList` | returns the proxies, so that clients keep using them (`cluster`) |
 //! | any request with keys | adds `--namespace` to each key (`namespace`) |
 //!
+//! A *feed* is such a shared watch, with a buffer of its latest events. *Pages* are the plain HTTP paths, as
+//! opposed to RPCs. *Upstream* means the cluster behind the proxy.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `command` | the command lines |
@@ -69,9 +72,9 @@ pub enum Proxy {
 
 /// What the surrounding process provides to a proxy: its limits, and its hooks for readiness and shutdown.
 pub struct Running {
-    /// The most open connections.
+    /// The maximum number of open connections.
     pub connections: usize,
-    /// The most threads.
+    /// The maximum number of threads.
     pub threads: usize,
     /// To be called once clients are served.
     pub ready: Box<dyn FnOnce() + Send>,
@@ -113,6 +116,7 @@ async fn address(listen: &str) -> Result<SocketAddr, String> {
     best.copied().ok_or_else(|| format!("listen tcp {listen}: no such host"))
 }
 
+/// The message for a failure to bind, in the words of Go and so of etcd.
 fn bind_error(at: SocketAddr, error: &io::Error) -> String {
     format!("listen tcp {at}: bind: {}", go_compat::system_words(error))
 }

@@ -21,13 +21,16 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new() -> Metrics {
         let registry = Registry::new();
-        fn enter<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
+        fn registered<M: Collector + Clone + 'static>(
+            registry: &Registry,
+            metric: prometheus::Result<M>,
+        ) -> M {
             let metric = metric.expect("a valid metric name");
             registry.register(Box::new(metric.clone())).expect("a metric name used once");
             metric
         }
-        let gauge = |name, help| enter(&registry, IntGauge::new(name, help));
-        let counter = |name, help| enter(&registry, IntCounter::new(name, help));
+        let gauge = |name, help| registered(&registry, IntGauge::new(name, help));
+        let counter = |name, help| registered(&registry, IntCounter::new(name, help));
         Metrics {
             watchers_coalesced: gauge(
                 "etcd_grpc_proxy_watchers_coalescing_total",

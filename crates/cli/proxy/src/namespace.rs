@@ -46,6 +46,8 @@ impl Namespace {
             return;
         }
         self.add_prefix(key);
+        // An empty end selects a single key. The end `\0` selects all keys from `key` on, which must stop at
+        // the end of the namespace.
         match &end[..] {
             [] => {}
             [0] => *end = prefix_end(&self.0),

@@ -22,12 +22,12 @@ use crate::metrics::Metrics;
 use crate::watch::{self, Feeds};
 
 /// The timeout of a health check's read (etcd's figure).
-const READ: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for creating a health check's watch (etcd's figure).
-const WATCH: Duration = Duration::from_secs(3);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The timeout for reading a member's metrics.
-const SCRAPE: Duration = Duration::from_secs(5);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The key for health checks (etcd's).
 const KEY: Bytes = Bytes::from_static(b"a");
@@ -35,7 +35,9 @@ const KEY: Bytes = Bytes::from_static(b"a");
 /// The state that the proxy's HTTP paths need.
 #[derive(Clone)]
 pub(crate) struct Pages {
+    /// Serves the reads of the health checks.
     pub(crate) ranges: Ranges,
+    /// The shared watches on the cluster, for the health check that creates a watch.
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) metrics: Metrics,
     /// For requests to members over HTTP/1.
@@ -47,19 +49,20 @@ pub(crate) struct Pages {
 impl Pages {
     /// Serves a request by its path. Profiles are served only on the client port.
     pub(crate) async fn serve(&self, request: &Request<()>, is_client_port: bool) -> Response<Bytes> {
+        // As Go's HTTP server does, a path with `..` or double slashes is redirected to its normal form.
         if let Some(elsewhere) = to_clean_path(request) {
             return elsewhere;
         }
         let path = request.uri().path();
-        let profiled =
+        let profile_path =
             path.strip_prefix(profile::PREFIX).filter(|rest| rest.is_empty() || rest.starts_with('/'));
         match path {
             "/metrics" => self.cluster_metrics().await,
-            "/proxy/metrics" => reply(StatusCode::OK, METRICS, self.metrics.text()),
+            "/proxy/metrics" => reply(StatusCode::OK, METRICS_CONTENT_TYPE, self.metrics.text()),
             "/health" | "/proxy/health" if request.method() != Method::GET => not_allowed(&Method::GET),
             "/health" => health(path, self.read().await),
             "/proxy/health" => health(path, self.read_and_watch().await),
-            _ => match profiled.filter(|_| is_client_port && self.has_profiles) {
+            _ => match profile_path.filter(|_| is_client_port && self.has_profiles) {
                 Some(_) if request.method() != Method::GET => not_allowed(&Method::GET),
                 Some(rest) => {
                     let query = request.uri().query().unwrap_or_default();
@@ -75,8 +78,8 @@ impl Pages {
     async fn cluster_metrics(&self) -> Response<Bytes> {
         let (settings, tls) = &*self.web;
         for endpoint in self.ranges.upstream.client.endpoints() {
-            match web::get(settings, tls, &endpoint, "/metrics", SCRAPE).await {
-                Ok(text) => return reply(StatusCode::OK, METRICS, text),
+            match web::get(settings, tls, &endpoint, "/metrics", SCRAPE_TIMEOUT).await {
+                Ok(text) => return reply(StatusCode::OK, METRICS_CONTENT_TYPE, text),
                 Err(error) => tracing::warn!(endpoint, %error, "cannot read a member's metrics"),
             }
         }
@@ -91,7 +94,7 @@ impl Pages {
         let request = RangeRequest { key: KEY, keys_only: true, ..RangeRequest::default() };
         let metadata = MetadataMap::new();
         let reading = self.ranges.range(&metadata, request.encode_to_vec().into());
-        match timeout(READ, reading).await {
+        match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if is_refusal(&status) => Ok(()),
             Ok(Err(status)) => Err(format!("GET ERROR:{}", status.message())),
@@ -106,7 +109,7 @@ impl Pages {
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = stream::iter([Ok(Bytes::from(request.encode_to_vec()))]).boxed();
         let mut responses = watch::responses(Arc::clone(&self.feeds), &MetadataMap::new(), requests);
-        match timeout(WATCH, responses.next()).await {
+        match timeout(WATCH_TIMEOUT, responses.next()).await {
             Ok(Some(Ok(_))) => Ok(()),
             Ok(Some(Err(status))) => Err(format!("WATCH ERROR:{}", status.message())),
             Ok(None) | Err(_) => Err("WATCH TIMEOUT".to_owned()),
@@ -114,7 +117,7 @@ impl Pages {
     }
 }
 
-const METRICS: &str = "text/plain; version=0.0.4";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 /// Whether an error only means that the cluster requires authentication, which shows that the cluster works.
 fn is_refusal(status: &Status) -> bool {

@@ -27,7 +27,7 @@ impl Payloads {
         let known = self.0.get_service_by_name(service);
         let known = known.and_then(|service| service.methods().find(|known| known.name() == method));
         let messages = known.map(|method| (method.input(), method.output()));
-        CallLog(Arc::new(About {
+        CallLog(Arc::new(CallInfo {
             service,
             method,
             remote: remote.map(|remote| remote.to_string()).unwrap_or_default(),
@@ -38,18 +38,19 @@ impl Payloads {
 
 /// Logs the messages of a call.
 #[derive(Clone)]
-pub(crate) struct CallLog(Arc<About>);
+pub(crate) struct CallLog(Arc<CallInfo>);
 
-struct About {
+struct CallInfo {
     service: &'static str,
     method: &'static str,
     remote: String,
+    /// The types of the method's request and response; `None` if the method has no descriptor.
     messages: Option<(MessageDescriptor, MessageDescriptor)>,
 }
 
 impl CallLog {
     pub(crate) fn request(&self, request: &Bytes) {
-        let About { service, method, remote, messages } = &*self.0;
+        let CallInfo { service, method, remote, messages } = &*self.0;
         let content = messages.as_ref().map(|(request_type, _)| json(request_type, request));
         tracing::info!(
             "grpc.request.content" = content.unwrap_or_default(),
@@ -61,7 +62,7 @@ impl CallLog {
     }
 
     pub(crate) fn response(&self, response: &Result<Bytes, Status>) {
-        let About { service, method, remote, messages } = &*self.0;
+        let CallInfo { service, method, remote, messages } = &*self.0;
         let (content, error) = match (response, messages) {
             (Ok(response), Some((_, response_type))) => (json(response_type, response), String::new()),
             (Ok(_), None) => Default::default(),

@@ -18,10 +18,10 @@ use tonic::metadata::MetadataMap;
 use crate::upstream::Upstream;
 
 /// The time between two attempts to register (etcd's).
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of a single call.
-const LIMIT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for removing the entry when the proxy stops. If that fails, the entry expires with its lease.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +30,7 @@ const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Entry {
+    /// The operation in etcd's format, in which 0 adds the endpoint.
     #[serde(default)]
     op: u8,
     #[serde(default)]
@@ -77,13 +78,13 @@ fn read(value: &[u8]) -> Option<(String, String)> {
 }
 
 impl Registry {
-    fn entries(&self) -> Bytes {
+    fn entries_prefix(&self) -> Bytes {
         format!("{}/", self.prefix).into()
     }
 
     /// The names and addresses of all registered proxies, if a client with this metadata may read them.
     pub(crate) async fn proxies(&self, metadata: &MetadataMap) -> Vec<(String, String)> {
-        let key = self.entries();
+        let key = self.entries_prefix();
         let range_end = prefix_end(&key);
         let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
         let encoded_request = request.encode_to_vec().into();
@@ -118,7 +119,7 @@ impl Registry {
                 Err(error) => {
                     tracing::warn!(error, "failed to create a session");
                     tokio::select! {
-                        () = sleep(RETRY) => {}
+                        () = sleep(RETRY_INTERVAL) => {}
                         () = &mut stopping => return,
                     }
                 }
@@ -128,12 +129,13 @@ impl Registry {
 
     async fn register(&self) -> Result<Session, String> {
         let client = &self.upstream.client;
+        // A session is a lease that is renewed in the background.
         let session = Session::start(client, self.ttl).await.map_err(|error| error.to_string())?;
         let mut key = Bytes::from(format!("{}/{}", self.prefix, self.address));
         self.upstream.namespace.add_prefix(&mut key);
         let value = entry(&self.address, hostname()).into();
         let put = PutRequest { key, value, lease: session.lease, ..PutRequest::default() };
-        match client.call(put, Some(Instant::now() + LIMIT)).await {
+        match client.call(put, Some(Instant::now() + CALL_TIMEOUT)).await {
             Ok(_) => Ok(session),
             Err(error) => {
                 self.leave(session.lease).await;
@@ -142,6 +144,7 @@ impl Registry {
         }
     }
 
+    /// Revokes the lease, which deletes the entry.
     async fn leave(&self, lease: i64) {
         let revoke = LeaseRevokeRequest { id: lease };
         if let Err(error) = self.upstream.client.call(revoke, Some(Instant::now() + UNREGISTER_TIMEOUT)).await

@@ -16,8 +16,8 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 /// The most bytes of one read. A typical Kubernetes Pod object fits.
 const BUFFER: usize = 32 << 10;
 
-/// The number of pipes. Their descriptors count toward the files that the process reserves beside its
-/// connections.
+/// The number of pipes. It is small, because their file descriptors come out of the few that the connection
+/// limit leaves free.
 const PIPES: usize = 16;
 /// The bytes that each pipe holds.
 const PIPE_BYTES: usize = 1 << 20;
@@ -29,13 +29,13 @@ pub(crate) struct Relay(Mutex<Vec<Pipe>>);
 
 /// A borrowed pipe, which returns to the relay when this is dropped. If it may still hold bytes of its
 /// connection, a new pipe replaces it, so that they reach no other client.
-struct Lent<'a> {
+struct BorrowedPipe<'a> {
     relay: &'a Relay,
     pipe: Option<Pipe>,
     is_empty: bool,
 }
 
-impl Drop for Lent<'_> {
+impl Drop for BorrowedPipe<'_> {
     fn drop(&mut self) {
         let pipe = self
             .pipe
@@ -62,6 +62,8 @@ impl Relay {
 
     async fn forward(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
         let mut buffer = Vec::with_capacity(BUFFER);
+        // This is the number of bytes of the last transfer. Zero after a transfer means that the sender has
+        // closed its side.
         let mut length = 0;
         loop {
             let piped = if length >= BUFFER { self.pipe(from.as_ref(), to.as_ref()).await? } else { None };
@@ -84,7 +86,7 @@ impl Relay {
     async fn pipe(&self, from: &TcpStream, to: &TcpStream) -> io::Result<Option<usize>> {
         loop {
             from.readable().await?;
-            let mut lent = Lent { relay: self, pipe: self.0.lock().pop(), is_empty: true };
+            let mut lent = BorrowedPipe { relay: self, pipe: self.0.lock().pop(), is_empty: true };
             let Some((reader, writer)) = &lent.pipe else { return Ok(None) };
             let length =
                 match from.try_io(Interest::READABLE, || splice(from.as_fd(), writer.as_fd(), PIPE_BYTES)) {

@@ -17,14 +17,14 @@ pub(crate) struct Seen {
 
 /// Decodes only the header, which is the first field of every response.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Headed {
+struct HeaderOnly {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
 }
 
 /// The header of an encoded response.
 pub(crate) fn header_of(response: &Bytes) -> ResponseHeader {
-    Headed::decode(response.clone()).ok().and_then(|response| response.header).unwrap_or_default()
+    HeaderOnly::decode(response.clone()).ok().and_then(|response| response.header).unwrap_or_default()
 }
 
 impl Seen {
@@ -37,8 +37,9 @@ impl Seen {
         }
     }
 
-    /// Lowers the newest revision if a linearizable response is older than `before`, the newest revision
-    /// before its request. That happens only if the cluster was restored from a backup.
+    /// Lowers the newest revision after the cluster was restored from a backup. `header` is from a
+    /// linearizable response, and `before` is the newest revision that was known when its request was sent.
+    /// Only a restore can make the response older than that.
     pub(crate) fn correct(&self, header: &ResponseHeader, before: i64) {
         if header.revision < before {
             tracing::warn!(before, now = header.revision, "the cluster's revision has decreased");

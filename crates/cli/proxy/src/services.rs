@@ -37,16 +37,17 @@ use crate::watch::{self, Feeds};
 /// The only accepted compression. A compressed request gets a compressed response.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-/// Messages up to this size are read even if `--max-send-bytes` is less, so that the error has etcd's text
-/// (Go's figure).
-const LEAST_LIMIT: usize = 4 << 20;
+/// The lower bound of the size limit for received messages, which is gRPC's default in Go. A message above
+/// `--max-send-bytes` but within this size is read, and rejected only when it is forwarded, so that the error
+/// has etcd's text.
+const MIN_RECEIVE_LIMIT: usize = 4 << 20;
 
 /// Metadata of the connection, which are not passed on.
-const OF_THE_CONNECTION: [&str; 6] =
+const CONNECTION_METADATA: [&str; 6] =
     ["grpc-timeout", "grpc-encoding", "grpc-accept-encoding", "user-agent", "host", "content-length"];
 
-fn passed_on(mut metadata: MetadataMap) -> MetadataMap {
-    for name in OF_THE_CONNECTION {
+fn forwardable(mut metadata: MetadataMap) -> MetadataMap {
+    for name in CONNECTION_METADATA {
         metadata.remove(name);
     }
     metadata
@@ -96,12 +97,15 @@ impl Services {
         remote: Option<SocketAddr>,
         GrpcRequest { head, body, began, deadline, .. }: GrpcRequest,
     ) -> http::Response<Body> {
+        // Requests with the same headers share one `head`, which caches the lookup of their metrics.
         let counters = head.derived(|| self.0.calls.of(head.parts.uri.path(), &head.parts.headers));
         let call = counters.start(began, deadline);
         let response = match call.is_expired() {
             true => deadline::exceeded().into_http(),
             false => self.dispatch(remote, http::Request::from_parts(head.parts.clone(), body)).await,
         };
+        // `refused` rewrites tonic's error for an oversized message in the words of Go's gRPC server, and
+        // `finish` counts the call in the metrics.
         call.finish(refused(response))
     }
 
@@ -117,13 +121,16 @@ impl Services {
             let (service, method) = path.path().trim_start_matches('/').rsplit_once('/').unwrap_or_default();
             return unknown(service, method).into_http();
         };
+        // The services in `cairnpb` are Cairn's extensions of the API, whose keys the proxy does not
+        // translate.
         if method.service().starts_with("cairnpb.") && !self.0.upstream.namespace.is_none() {
             let why = "a proxy with --namespace does not forward this request, which covers keys outside the \
                  namespace; connect directly to a member";
             return Status::unimplemented(why).into_http();
         }
         let log = self.0.payloads.clone().map(|payloads| payloads.of_call(method, remote));
-        let limit = self.0.upstream.max_send.saturating_add(512 << 10).max(LEAST_LIMIT);
+        // As in etcd, 512 KiB are allowed for gRPC's overhead.
+        let limit = self.0.upstream.max_send.saturating_add(512 << 10).max(MIN_RECEIVE_LIMIT);
         let mut grpc = Grpc::new(Raw).max_decoding_message_size(limit).accept_compressed(GZIP);
         let request = if request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip") {
             grpc = grpc.send_compressed(GZIP);
@@ -141,7 +148,7 @@ impl Services {
                     if let Some(log) = &log {
                         log.request(&request);
                     }
-                    let response = services.serve_unary(method, &passed_on(metadata), request).await;
+                    let response = services.serve_unary(method, &forwardable(metadata), request).await;
                     if let Some(log) = &log {
                         log.response(&response);
                     }
@@ -155,7 +162,7 @@ impl Services {
             let log = log.clone();
             async move {
                 let (metadata, _, requests) = request.into_parts();
-                let responses = services.stream(method, passed_on(metadata), requests, log.clone()).await?;
+                let responses = services.stream(method, forwardable(metadata), requests, log.clone()).await?;
                 let responses = match log {
                     Some(log) => responses.inspect(move |response| log.response(response)).boxed(),
                     None => responses,
@@ -200,7 +207,9 @@ impl Services {
             | Method::AuthStatus
             | Method::Authenticate => {
                 let response = upstream.pass(method, metadata, request).await;
-                // Cached responses may be compacted, or no longer permitted.
+                // After a compaction, cached responses may be of compacted revisions. The other methods show
+                // that authentication may have been enabled, after which clients without credentials must get
+                // no cached response.
                 ranges.clear_cache();
                 response
             }

@@ -32,11 +32,13 @@ pub(crate) async fn beside(
     connect: impl AsyncFnOnce() -> Result<Client, String> + Clone + Send + 'static,
     work: impl Future<Output = ()>,
 ) {
+    // `enter` adds the calling thread to the pool, under the given number.
     threads.enter(0);
     let (stop, stopped) = watch::channel(());
     let mut started = Vec::new();
-    let widen = async {
+    let start_others = async {
         for number in 1..most {
+            // This waits until the load requires the thread with this number.
             threads.needs(number).await;
             let (report, has_entered) = oneshot::channel();
             let threads = Arc::clone(&threads);
@@ -55,19 +57,19 @@ pub(crate) async fn beside(
         }
         io::Result::Ok(())
     };
-    let widen = async {
-        if let Err(error) = widen.await {
+    let start_others = async {
+        if let Err(error) = start_others.await {
             tracing::warn!(%error, "cannot start another thread");
         }
         std::future::pending().await
     };
     tokio::select! {
         () = work => {}
-        () = widen => {}
+        () = start_others => {}
     }
     drop(stop);
-    // A task that has moved still uses the timers of its former runtime, so all threads are joined before any
-    // runtime is shut down.
+    // The pool moves tasks between threads. A task that has moved still uses the timers of its former
+    // runtime, so all threads are joined before any runtime is shut down.
     let runtimes: Vec<Runtime> = started.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect();
     runtimes.into_iter().for_each(Runtime::shutdown_background);
 }

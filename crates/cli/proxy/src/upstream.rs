@@ -51,6 +51,8 @@ impl Upstream {
             )));
         }
         let response = self.nearest().forward(method, metadata, request).await?.into_inner();
+        // The proxy tracks the newest revision that it has returned, so that its cache and watches never go
+        // back behind it.
         self.seen.note(&header_of(&response));
         Ok(response)
     }
@@ -71,7 +73,9 @@ impl Upstream {
     /// Forwards a request for a stream of responses, without waiting for the first.
     pub(crate) fn stream(&self, method: Method, metadata: MetadataMap, request: Bytes) -> MessageStream {
         let client = self.nearest();
-        let opened = async move { client.forward_server_stream(method, &metadata, request).await.map(plain) };
+        let opened = async move {
+            client.forward_server_stream(method, &metadata, request).await.map(with_client_errors)
+        };
         stream::once(opened).try_flatten().boxed()
     }
 
@@ -98,14 +102,15 @@ impl Upstream {
         let client = self.nearest();
         let requests = requests.take_while(|request| std::future::ready(request.is_ok()));
         let requests = requests.filter_map(|request| std::future::ready(request.ok())).boxed();
-        let opened = async move { client.forward_stream(method, &metadata, requests).await.map(plain) };
+        let opened =
+            async move { client.forward_stream(method, &metadata, requests).await.map(with_client_errors) };
         stream::once(opened).try_flatten().boxed()
     }
 }
 
 /// Converts the errors of a stream from the cluster. A status loses the metadata of the upstream connection.
 /// A broken connection becomes `Unavailable`, so that clients reopen the stream.
-fn plain(responses: Streaming<Bytes>) -> MessageStream {
+fn with_client_errors(responses: Streaming<Bytes>) -> MessageStream {
     let convert = |status: Status| match std::error::Error::source(&status) {
         Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
         None => Status::new(status.code(), status.message()),

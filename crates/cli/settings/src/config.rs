@@ -169,7 +169,7 @@ impl Config {
         notes: &mut Vec<Note>,
     ) -> Result<(Config, Note), Invalid> {
         let log = logging::Options::new(given)?;
-        checks::no_keys(given)?;
+        checks::no_pem_values(given)?;
         let join = Join::new(given, source)?;
         let discovery = Discovery::new(given, source)?;
         gates::check(&given.text("feature-gates")).map_err(Invalid::of("feature-gates"))?;
@@ -180,10 +180,13 @@ impl Config {
         let security = Security::new(given, source)?;
         checks::ports(given)?;
 
+        // The peer URLs from which a replica copies; empty for a member.
         let replica_of = replica::sources(given)?;
         let is_auto_promote_given = given.has("auto-promote");
         let is_auto_replace_given = given.has("auto-replace");
-        let may_detect = join.is_on() && !given.has("advertise-client-urls");
+        // With `--join`, a missing client URL is derived from this machine's address. The effective values
+        // then have the flag.
+        let may_detect_client_host = join.is_on() && !given.has("advertise-client-urls");
         let given = effective::effective_values(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
@@ -198,12 +201,13 @@ impl Config {
                 leader_placement: gates::is_on(&gates, "LeaderPlacement"),
                 quorum_shortcuts: gates::is_on(&gates, "QuorumShortcuts"),
                 join: url::strings(&join.addresses),
-                is_client_host_detected: may_detect && given.has("advertise-client-urls"),
+                is_client_host_detected: may_detect_client_host && given.has("advertise-client-urls"),
                 ..config.member.duties
             },
             progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
             not_serving_on_defrag: gates::is_on(&gates, "StopGRPCServiceOnDefrag"),
             features: gates::list(&gates),
+            // The effective values of all flags, for `cairn settings`.
             flags: in_force::of(&given, auto_compaction),
             extensive_metrics: given.text("metrics") == "extensive",
             traces: effective::traces(&given)?,

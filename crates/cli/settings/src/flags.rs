@@ -172,6 +172,7 @@ impl Flag {
     /// # Errors
     /// etcd's message. For a duration flag that only Cairn has, the message also shows valid examples.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
+        // A flag that counts bytes also accepts a size such as `8GiB`, which is converted to a number first.
         let bytes = go_compat::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
         self.kind.parse(bytes.as_deref().unwrap_or(text)).map_err(|message| match (self.kind, self.section) {
             (Kind::Duration, table::NOT_IN_ETCD) => {

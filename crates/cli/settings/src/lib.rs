@@ -8,7 +8,17 @@
 //!
 //! A *place* is a data directory together with its WAL directory. The same settings can mean different places
 //! for etcd, for a container image, or for an early release of Cairn. A start checks all of them, so that it
-//! never begins empty while its data are elsewhere.
+//! never begins empty while its data are elsewhere. A place is *vacant* if it has no member, and its
+//! *presence* ranks the evidence that it has one. A member is *marked* if a first start has created it in the
+//! place that its settings name, so that other readings of the settings need not consider it.
+//!
+//! To *clean* a value is to remove the quotes, spaces and carriage returns that editors and tools leave
+//! around it. A *gate* is one of etcd's feature gates. `--join` lists all machines of a cluster, which then
+//! create or join it by themselves. A *replica* copies a cluster's data without being a member, and can be
+//! *promoted* to a cluster of its own. `member.duties` has the settings of the member's *controllers*, its
+//! background tasks, and these include its name and the cluster secret. `System` is the access to files and
+//! addresses, which tests replace. `api::secrets` hides passwords and tokens in text that is printed or
+//! logged.
 //!
 //! | module | what it does |
 //! |---|---|

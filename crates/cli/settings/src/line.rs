@@ -49,6 +49,7 @@ impl Line {
     /// another image. A flag or a directory never names a program.
     pub fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Line {
         let [called, named] = [0, 1].map(|at| words.get(at).and_then(|word| Program::named(word)));
+        // Only the server's programs are entry points of an image.
         let named = called.filter(Program::is_server).and(named);
         let is_argument = |word: &str| word.starts_with('-') || word.contains('/') && is_dir(Path::new(word));
         match named {

@@ -38,8 +38,8 @@ fn advise(file: &File, scattered: bool) {
 
 /// Reads a file sequentially into the page cache, before its pages are read in another order.
 pub(crate) fn read_ahead(file: File) -> io::Result<()> {
-    // With its own read-ahead, the kernel would cache many pages as one folio. Changing one page later would
-    // then count as writing all.
+    // The kernel's own read-ahead is turned off, because it would cache many pages as one unit (a folio). A
+    // later change of one page would then count as a write of the whole unit.
     advise(&file, true);
     let mut buffer = vec![0; READ_BYTES];
     let disk = Disk::of(&file);
@@ -47,6 +47,7 @@ pub(crate) fn read_ahead(file: File) -> io::Result<()> {
     let parts = (0..length).step_by(PART_BYTES).map(|start| start..length.min(start + PART_BYTES as u64));
     let missing = parts.filter(|part| !platform::is_cached(&file, part.clone()));
     for offset in missing.flat_map(|part| part.step_by(READ_BYTES)) {
+        // `Disk::read` counts the read as background work, and may rest afterwards.
         match disk.read(READ_BYTES, || file.read_at(&mut buffer, offset)) {
             Ok(0) => return Ok(()),
             Ok(_) => {}

@@ -1,4 +1,6 @@
-//! [`Backend`], the handle to the store, with its locks and their order.
+//! [`Backend`], the handle to the store, with its locks and their order. The *young* generation is the one
+//! that receives new rows, and *rotating* freezes it and begins another. The *overlay* holds the table
+//! changes that are sealed and not yet flushed. *Repacking* moves long values out of mostly dead blocks.
 //!
 //! | lock | guards | held by |
 //! |---|---|---|
@@ -80,6 +82,7 @@ pub(crate) struct Shared {
     commit_steps: AtomicU64,
     /// Bytes written to the disk, by cause.
     pub(crate) disk: Written,
+    /// The recent activity of clients, to which background work gives way.
     clients: Clients,
     /// Whether the last process ended during a defragmentation.
     pub(crate) was_copying: bool,
@@ -98,6 +101,7 @@ pub(crate) struct Writer {
     /// The part of the medium's written bytes that is already counted by cause.
     pub(crate) counted: u64,
     pub(crate) live: Live,
+    /// How long values are stored and compressed in this file.
     pub(crate) packing: Packing,
     /// Keys that flushes changed since the last round of a running copy.
     pub(crate) touched: Option<Touched>,
@@ -268,6 +272,7 @@ impl Backend {
             if self.has_room() {
                 return Ok(());
             }
+            // Nothing is queued or being flushed, so waiting would free no memory.
             if self.shared.queue.lock().is_drained() {
                 return Ok(());
             }
@@ -327,6 +332,7 @@ impl Backend {
     /// # Errors
     /// As [`flush`](Backend::flush).
     pub fn flush_all(&self) -> Result<Flushed, Error> {
+        // The number of items that were ever queued. The loop ends when flushes have taken as many.
         let (target, _) = self.shared.queue.lock().progress();
         let mut total = Flushed::default();
         loop {
@@ -348,6 +354,7 @@ impl Backend {
         Some(self.shared.commit_steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
     }
 
+    /// Performs one flush, while the caller holds the lock `writer`.
     fn flush_under(&self, writer: &mut Writer) -> Result<Flushed, Error> {
         let shared = &*self.shared;
         shared.health.check()?;
@@ -390,6 +397,7 @@ impl Backend {
             touched.add(&generations, &work);
         }
         let durable = shared.health.guard(|| Durable::of(&writer.database, &writer.medium))?;
+        // `work.through` is the last batch that was flushed, and `work.stamp` numbers the last table change.
         self.shared.publish(writer, durable, work.through);
         shared.overlay.lock().forget(&work.ops, work.stamp);
         let flushed = {
@@ -464,7 +472,8 @@ impl Backend {
     /// # Errors
     /// If the disk fails.
     pub fn scan_table(&self, table: Table, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), Error> {
-        // Both are read while `overlay` is locked, so no change is in neither of them.
+        // The snapshot is taken while `overlay` is locked. Otherwise a flush could move a change from the
+        // overlay to a newer snapshot in between, and the scan would miss it.
         let (changes, snapshot) = {
             let overlay = self.shared.overlay.lock();
             (overlay.of(table), self.shared.snapshot())
@@ -591,7 +600,7 @@ impl Shared {
         Pace::current().hurry_after(COMMIT_PATIENCE).hurry_at(&self.buffered, two_flushes).enter()
     }
 
-    /// Commits to the store's own file, where [`Backend::commit_in_progress`] sees it.
+    /// Finishes a commit to the store's file, and lets [`Backend::commit_in_progress`] report it meanwhile.
     pub(crate) fn finish(&self, commit: flush::Commit) -> Result<Live, Error> {
         self.commit_steps.fetch_add(1, Ordering::Relaxed);
         let finished = self.health.guard(|| commit.finish());
@@ -622,6 +631,7 @@ impl Shared {
         writer.release();
     }
 
+    /// Freezes the young generation if possible, and shows the new one to readers.
     fn rotate(&self, queue: &mut Queue) {
         if let Some(_frozen) = queue.rotate() {
             let mut snapshot = self.snapshot.write();
@@ -646,6 +656,7 @@ impl Flushed {
 impl FlushSignal {
     /// Wakes the writer that waits for buffer space.
     pub(crate) fn notify_writer(&self) {
+        // Taking the lock ensures that a writer which has just found no room is already waiting.
         drop(self.is_requested.lock());
         self.room.notify_all();
     }

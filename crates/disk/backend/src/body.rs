@@ -72,9 +72,11 @@ pub(crate) struct Filling {
     committer: Committer,
     chunk: Chunk,
     position: Position,
+    /// Decompresses received rows to check them.
     verifier: Verifier,
-    /// The numbers of the received dictionaries, which are held until all rows are written.
-    held: Vec<u64>,
+    /// The numbers of the received compression dictionaries. The store drops a dictionary that no row uses,
+    /// so each is held by an extra reference until all rows are written.
+    held_dictionaries: Vec<u64>,
     /// The last row.
     newest: Option<RowKey>,
 }
@@ -89,8 +91,8 @@ impl Filling {
             ));
         }
         let committer = Committer::start(Arc::clone(database), live, options);
-        let (chunk, position, verifier, held, newest) = Default::default();
-        Ok(Filling { options, committer, chunk, position, verifier, held, newest })
+        let (chunk, position, verifier, held_dictionaries, newest) = Default::default();
+        Ok(Filling { options, committer, chunk, position, verifier, held_dictionaries, newest })
     }
 
     fn add_row(&mut self, name: &[u8], value: &[u8]) -> Result<(), Error> {
@@ -99,6 +101,8 @@ impl Filling {
         };
         let invalid =
             || refused(format!("the snapshot has an invalid revision key, {}", name.escape_ascii()));
+        // A row's name is its revision key, optionally followed by a byte that marks a tombstone or a
+        // compressed row.
         let (key, mark) = name.split_first_chunk().ok_or_else(invalid)?;
         let (row, bytes) = match mark {
             [] => plain(false, value),
@@ -124,7 +128,7 @@ impl Filling {
     fn add_dictionary(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), Error> {
         let number = self.verifier.add_dictionary(key, bytes)?;
         if self.options.compresses {
-            self.held.push(number);
+            self.held_dictionaries.push(number);
             self.chunk.dictionaries.push((number, bytes.to_vec()));
         }
         Ok(())
@@ -143,9 +147,10 @@ impl Filling {
         self.chunk.ops.extend(position(to));
         self.send()?;
         let live = self.committer.finish()?;
+        // The store is complete, so the last commit is synced, and makes all earlier ones durable.
         medium.is_draft.store(false, Ordering::Relaxed);
         let mut commit = Commit::begin(database, live)?;
-        self.held.iter().for_each(|number| commit.release_dictionary(*number));
+        self.held_dictionaries.iter().for_each(|number| commit.release_dictionary(*number));
         Ok((commit.finish()?, self.newest))
     }
 
@@ -160,6 +165,7 @@ impl Sink for Filling {
     }
 
     fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
+        // Counts the work, and rests if this thread gives way to clients.
         pace::worked(key.len() + value.len());
         if bucket == DICTIONARY_BUCKET {
             return self.add_dictionary(key, value);

@@ -83,6 +83,7 @@ impl Generation {
     }
 
     pub(crate) fn get(&self, key: &RowKey) -> Option<Row> {
+        // Packed tombstones are stored under their last key, so the row may be in the next entry.
         let entry = self.may_hold(key).then(|| self.rows.lower_bound(Bound::Included(key)))??;
         if entry.key() == key {
             return Some(entry.value().row.clone());
@@ -165,11 +166,12 @@ pub(crate) struct Work {
     pub(crate) consistent: Option<Consistent>,
     /// [`Seal::last_request`] of the last sealed batch.
     pub(crate) last_request: Option<u64>,
-    /// The overlay's number of the last table change.
+    /// The sequence number, in the [`Overlay`], of the last table change that this flush writes.
     pub(crate) stamp: u64,
     /// Bytes of memory that the flush frees, and of disk space that it needs.
     pub(crate) memory: usize,
     pub(crate) disk: u64,
+    /// Whether items are left in the queue for another flush.
     pub(crate) more: bool,
 }
 
@@ -182,6 +184,7 @@ impl Work {
 /// The writers' side of the buffer. It is under one lock, which is never held during disk I/O.
 pub(crate) struct Queue {
     pub(crate) young: Arc<Generation>,
+    /// The number of rows in the young generation, and their bytes on disk.
     young_rows: usize,
     young_disk: u64,
     // The open batch, and items that were added meanwhile. Removals may refer to rows of this batch,
@@ -190,15 +193,17 @@ pub(crate) struct Queue {
     open_rows: usize,
     open_memory: usize,
     open_disk: u64,
-    behind: Vec<Item>,
+    after_open_batch: Vec<Item>,
     items: VecDeque<Item>,
     // The last batch that a flush took, and the number of table changes taken.
     flushed: Batch,
     taken_ops: u64,
+    /// Whether a flush has taken items and not yet finished.
     in_flight: bool,
     // The number of items ever added to the queue and taken from it.
     added: u64,
     taken: u64,
+    /// The log index of the last seal.
     last_index: u64,
 }
 
@@ -212,7 +217,7 @@ impl Queue {
             open_rows: 0,
             open_memory: 0,
             open_disk: 0,
-            behind: Vec::new(),
+            after_open_batch: Vec::new(),
             items: VecDeque::new(),
             flushed: 0,
             taken_ops: 0,
@@ -241,6 +246,7 @@ impl Queue {
         self.count(rows, memory, disk)
     }
 
+    /// Adds new rows to the totals of the young generation and the open batch. Returns `memory` and `disk`.
     fn count(&mut self, rows: usize, memory: usize, disk: u64) -> (usize, u64) {
         self.young_rows += rows;
         self.young_disk += disk;
@@ -270,7 +276,7 @@ impl Queue {
             seal,
         });
         self.open += 1;
-        for item in std::mem::take(&mut self.behind) {
+        for item in std::mem::take(&mut self.after_open_batch) {
             self.enqueue(item, overlay);
         }
         ops
@@ -284,7 +290,7 @@ impl Queue {
             Item::Sealed { .. } => unreachable!("batches are sealed, not pushed"),
         };
         if self.open_rows > 0 {
-            self.behind.push(item);
+            self.after_open_batch.push(item);
         } else {
             self.enqueue(item, overlay);
         }
@@ -371,6 +377,7 @@ impl Queue {
                 break;
             }
             budget = budget.saturating_sub(cost);
+            // Removals are charged to the budget here, because a list that exceeds it can be split.
             if let Item::Removals(keys) = item
                 && keys.len() > budget
             {

@@ -17,10 +17,10 @@ use platform::CachedFile;
 /// The caches that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caches {
-    /// Only in the memory of the process. A miss in the page cache starts a read, which waits if the device's
-    /// queue is full.
+    /// Only the process's own cache. Even a non-blocking read of the page cache starts disk I/O on a miss,
+    /// and that can wait if the device's queue is full.
     Own,
-    /// Also in the page cache.
+    /// The process's own cache and the kernel's page cache.
     All,
 }
 
@@ -35,6 +35,7 @@ thread_local! {
     /// A copy of `WANTED` that is set only within [`catch`], so that no miss unwinds where nothing would
     /// catch it.
     static ALLOWED: Cell<Option<Caches>> = const { Cell::new(None) };
+    /// Set by each miss, for [`if_cached`].
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -20,7 +20,8 @@ pub(crate) struct Checksums(RwLock<KnownPages>);
 struct KnownPages {
     /// The expected checksums, by position in the file in steps of [`PAGE`].
     pages: Vec<Expected>,
-    /// The layouts of all tables, each once.
+    /// The distinct page layouts (the widths of keys and values) of all tables. `Expected::Linked` refers to
+    /// one by its index.
     layouts: Vec<Layout>,
     catalog: Option<Link>,
 }
@@ -30,7 +31,8 @@ enum Expected {
     Nothing,
     /// The CRC-32C of the [`PAGE`] bytes that were written here.
     Written(u32),
-    /// A page of an earlier process begins here.
+    /// A page that an earlier process wrote begins here. It has `PAGE << order` bytes, and its parent's link
+    /// has this checksum.
     Linked {
         checksum: u32,
         order: u8,
@@ -66,6 +68,7 @@ impl Checksums {
         if offset == 0 {
             // redb first reads only the magic number.
             let Some(header) = bytes.first_chunk() else { return Ok(()) };
+            // The header links to two catalogs: that of Cairn's tables, and that of redb's own.
             let Header { tables, system, .. } = Header::parse(header)?;
             self.0.write().catalog = tables;
             self.record_links(tables.into_iter().chain(system));
@@ -91,7 +94,7 @@ impl Checksums {
     }
 
     fn record_links(&self, links: impl Iterator<Item = Link>) {
-        // Most pages are leaves, which need no exclusive lock.
+        // The write lock is taken only at the first link, since most pages are leaves and have none.
         let mut known = None;
         for link in links {
             known.get_or_insert_with(|| self.0.write()).add(link);

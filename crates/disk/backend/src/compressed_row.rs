@@ -38,6 +38,7 @@ impl Verifier {
         let invalid = || Error::Body("a compression dictionary is invalid".to_owned());
         let number = key.try_into().map(u64::from_be_bytes).map_err(|_| invalid())?;
         let has_room = (self.dictionaries.len() as u64) < MAX_DICTIONARIES;
+        // New dictionaries get the following numbers, so a number must be far from overflowing.
         if !has_room || !(NO_DICTIONARY + 1..u64::MAX / 2).contains(&number) {
             return Err(invalid());
         }
@@ -49,12 +50,15 @@ impl Verifier {
     pub(crate) fn verify(&mut self, key: &RowKey, bytes: &[u8]) -> Option<(CompressedRow, &[u8])> {
         let (length, bytes) = bytes.split_first_chunk()?;
         let (frame, encoded) = bytes.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        // `rest` is the record without its value field, `at` is the offset of that field in the record, and
+        // `checksum` is that of the uncompressed field.
         let Stored::Apart { rest, field, checksum, at } = decode_row(key, encoded).ok()? else { return None };
         let dictionary = match field.dictionary? {
             NO_DICTIONARY => None,
             number => Some(self.dictionaries.get(&number)?),
         };
         let record_len = rest.len() + field.length as usize;
+        // `field.length` is the uncompressed length, and `field.span.length` that of the stored frame.
         if record_len > bolt::MAX_VALUE || frame.len() != field.span.length as usize {
             return None;
         }

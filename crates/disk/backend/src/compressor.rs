@@ -23,7 +23,8 @@ const SAMPLES_PER_BYTE: usize = 32;
 /// The least number of samples for a dictionary. Long values are truncated, so that this many fit.
 const MIN_SAMPLES: usize = 64;
 
-/// What redb adds to a value that fills its pages.
+/// The bytes that redb adds to a stored value. A dictionary is this much smaller, so that it fills whole
+/// pages.
 const PAGE_OVERHEAD: usize = 16;
 
 /// At least one of this many values is sampled.
@@ -39,6 +40,7 @@ pub(crate) struct Compressor {
     newest: Option<Dictionary>,
     samples: Vec<Vec<u8>>,
     sampled_bytes: usize,
+    /// The bytes of samples at which a dictionary is trained.
     wanted_bytes: usize,
     /// One of this many values is sampled.
     stride: u32,
@@ -64,7 +66,8 @@ impl Compressor {
         })
     }
 
-    /// The number of a dictionary and the compressed value, unless that saves too little.
+    /// Compresses `value`, and returns the number of the dictionary used and the zstd frame. Returns `None`
+    /// if compression saves too little. `uses` counts the rows of each dictionary.
     pub(crate) fn compress(
         &mut self,
         transaction: &WriteTransaction,
@@ -85,6 +88,7 @@ impl Compressor {
         if self.sampled_bytes >= self.wanted_bytes
             && let Some(better) = self.train(transaction, &newest)?
         {
+            // Gives the new dictionary an entry in the counts of rows per dictionary, with no rows yet.
             uses.change(better.number, 0);
             newest = better;
         }
@@ -118,6 +122,7 @@ impl Compressor {
         if table.len().map_err(failed)? >= MAX_DICTIONARIES {
             return Ok(None);
         }
+        // Seven eighths of the samples train the dictionary, and the others test it.
         let (training, trial) = samples.split_at(samples.len() / 8 * 7);
         let size = (self.wanted_bytes / SAMPLES_PER_BYTE).saturating_sub(PAGE_OVERHEAD);
         // zstd refuses samples of which it can make no dictionary.

@@ -141,8 +141,8 @@ impl StoreFile<'_> {
         self.0.shared.was_copying
     }
 
-    /// The memory of a defragmentation, in bytes: a second cache, a chunk, the pages of two, and the
-    /// checksums of the copy.
+    /// The memory that a defragmentation needs, in bytes: the copy's page cache, one chunk of rows, the dirty
+    /// pages of two chunks, dictionary training, and the copy's page checksums.
     pub fn defragment_memory(&self) -> usize {
         let options = self.0.shared.options;
         let training = if options.compresses { 2 * options.sample_bytes + TRAINING_BYTES } else { 0 };
@@ -249,6 +249,7 @@ impl StoreFile<'_> {
         let original = open::has_old_format_rows(source.transaction())?.then_some(Arc::new(source));
         let source = || original.clone().unwrap_or_else(|| self.0.shared.durable());
         let mut copy = Copy::create(temporary, self.0, reserve)?;
+        // Until this guard is dropped, the copy's writes are counted in the metric of written bytes.
         let _counted = self.0.shared.disk.count(Cause::Defragment, copy.medium.written.clone());
         copy.copy_rows(&source, &mut progress)?;
         copy.copy_tables(&source())?;
@@ -272,7 +273,8 @@ impl StoreFile<'_> {
         let old = old?;
         let is_closed = writer.closed.is_empty();
         drop(writer);
-        // If a reader still uses the old file, its space is freed at once when a later flush closes it.
+        // If no reader uses the old file, its space is freed here in small steps. Otherwise it is freed all
+        // at once, when a later flush closes the file.
         if let Some(old) = old.ok().filter(|_| is_closed) {
             // If this fails, the space is freed when the file is closed.
             let _ = pace::free_space(&old);
@@ -316,10 +318,12 @@ impl StoreFile<'_> {
     ) -> Result<(), Error> {
         let Copy { database, medium, live, packing, density, .. } = copy;
         assert!(!medium.is_draft.load(Ordering::Relaxed), "a finished copy is durable");
+        // The guard that fails writes before the disk is full applies only while the copy can be abandoned.
         *medium.space.lock() = None;
         assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
         let durable = Durable::of(&database, &medium)?;
         failpoints::hit("defragBeforeRename");
+        // Renames the copy over the store, and moves the hard link `snap/db` to it.
         crate::db_hard_link::replace(path, temporary)?;
         // After a crash the path may lead to either file, so the directory must be synced before anything is
         // written to the new one.
@@ -333,6 +337,7 @@ impl StoreFile<'_> {
         writer.medium = medium;
         let old = std::mem::replace(&mut writer.database, database);
         writer.closed.push(old);
+        // No batch was flushed (0), so all generations stay.
         self.0.shared.publish(writer, durable, 0);
         Ok(())
     }
@@ -340,6 +345,7 @@ impl StoreFile<'_> {
 
 /// The new store that a defragmentation writes.
 struct Copy<'a> {
+    /// The store that is being copied.
     of: &'a Backend,
     database: Arc<Database>,
     medium: Medium,
@@ -438,8 +444,8 @@ impl<'a> Copy<'a> {
         )))
     }
 
-    /// Copies the record of the last request. Its commit also writes the allocator's state, without which a
-    /// start after a crash would read the whole file.
+    /// Copies the ID of the last applied request, which identifies the store's log. This commit also writes
+    /// the allocator's state, without which a start after a crash would read the whole file.
     fn finish(&mut self) -> Result<(), Error> {
         self.check_installs()?;
         let source = self.of.shared.durable();

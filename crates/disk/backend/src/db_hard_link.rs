@@ -1,5 +1,5 @@
-//! Moves the hard link `snap/db` along when a store's file is replaced. The crate `datadir` creates that
-//! link, and explains it.
+//! Moves the hard link `snap/db` along when a store's file is replaced. That link gives the store's file the
+//! path of etcd's database, where etcd's tools look for it. The crate `datadir` creates it.
 //!
 //! The link always exists, and never keeps a replaced file alive, because it moves to the new file first.
 //! After a crash between the two renames, it points to the finished new file, and the next start links the
@@ -16,18 +16,18 @@ use crate::open::{parent_of, remove_stale, sibling, sync_parent};
 const LINKING: &str = ".linking";
 
 /// The path of the hard link for `store`.
-fn of(store: &Path) -> PathBuf {
+fn link_path(store: &Path) -> PathBuf {
     parent_of(store).join("snap/db")
 }
 
 fn is_linked(store: &Path) -> bool {
     let id = |file: fs::Metadata| (file.dev(), file.ino());
-    store.metadata().is_ok_and(|own| of(store).symlink_metadata().ok().map(id) == Some(id(own)))
+    store.metadata().is_ok_and(|own| link_path(store).symlink_metadata().ok().map(id) == Some(id(own)))
 }
 
 /// Atomically points the hard link of `store` to `file`.
-fn point(store: &Path, file: &Path) -> Result<(), Error> {
-    let name = of(store);
+fn point_link(store: &Path, file: &Path) -> Result<(), Error> {
+    let name = link_path(store);
     let new = sibling(store, LINKING);
     remove_stale(&new)?;
     let linked = file.canonicalize().and_then(|file| fs::hard_link(file, &new));
@@ -41,13 +41,13 @@ fn point(store: &Path, file: &Path) -> Result<(), Error> {
 /// Renames the finished file `new` to `store`. If the store has the hard link, the link moves to the new
 /// file.
 pub(crate) fn replace(store: &Path, new: &Path) -> Result<(), Error> {
-    let has_name = is_linked(store);
-    let moved = if has_name { point(store, new) } else { Ok(()) };
+    let has_link = is_linked(store);
+    let moved = if has_link { point_link(store, new) } else { Ok(()) };
     let renamed =
         moved.and_then(|()| fs::rename(new, store).map_err(|error| io_failed("cannot rename", new, &error)));
-    if has_name && renamed.is_err() {
+    if has_link && renamed.is_err() {
         // Point the link back to the old file. If that fails too, the next start repairs it.
-        let _ = point(store, store);
+        let _ = point_link(store, store);
     }
     renamed
 }
@@ -67,15 +67,15 @@ mod tests {
             fs::write(&store, "redb old").unwrap();
             fs::write(&new, "redb new").unwrap();
             fs::create_dir(dir.path().join("snap")).unwrap();
-            point(&store, &store).unwrap();
+            point_link(&store, &store).unwrap();
             let old = fs::File::open(&store).unwrap();
             match steps {
                 0 => assert!(replace(&store, &dir.path().join("missing")).is_err()),
                 1 => fs::hard_link(&new, sibling(&store, LINKING)).unwrap(),
-                2 => point(&store, &new).unwrap(),
+                2 => point_link(&store, &new).unwrap(),
                 _ => replace(&store, &new).unwrap(),
             }
-            assert_eq!(fs::read_to_string(of(&store)).unwrap(), ["redb old", "redb new"][steps / 2]);
+            assert_eq!(fs::read_to_string(link_path(&store)).unwrap(), ["redb old", "redb new"][steps / 2]);
             assert_eq!(old.metadata().unwrap().nlink(), [2, 2, 1, 0][steps]);
             assert_eq!(is_linked(&store), steps != 2);
         }

@@ -20,7 +20,7 @@ pub(crate) const DICTIONARIES: TableDefinition<'static, u64, &'static [u8]> =
 /// The number of rows of each dictionary.
 const USES: TableDefinition<'static, u64, u64> = TableDefinition::new("dictionary_uses");
 
-/// The number in a row that was compressed before the first dictionary was trained.
+/// The dictionary number of a row that was compressed without a dictionary, before the first one was trained.
 pub(crate) const NO_DICTIONARY: u64 = 0;
 
 /// The most dictionaries in a store, since readers may hold all of them in memory.
@@ -28,6 +28,7 @@ pub(crate) const MAX_DICTIONARIES: u64 = 32;
 
 /// Opens the dictionaries for writing, and marks the store as compressed.
 pub(crate) fn open(transaction: &WriteTransaction) -> Result<Table<'_, u64, &'static [u8]>, Error> {
+    // `OWN` is the table of the store's metadata, and `FORMAT.0` is the key of its format version.
     transaction.open_table(OWN).map_err(failed)?.insert(FORMAT.0, COMPRESSED_FORMAT).map_err(failed)?;
     transaction.open_table(DICTIONARIES).map_err(failed)
 }
@@ -75,6 +76,7 @@ thread_local! {
 
 /// Returns false unless `frame` fills `value` exactly.
 pub(crate) fn decompress(dictionary: Option<&DDict<'_>>, frame: &[u8], value: &mut [u8]) -> bool {
+    // Counts the work, and rests if this thread gives way to clients.
     crate::pace::worked(value.len());
     let length = CONTEXT.with_borrow_mut(|context| match dictionary {
         Some(dictionary) => context.decompress_using_ddict(value, frame, dictionary),

@@ -39,7 +39,9 @@ impl Branches {
 /// The blocks of one commit.
 pub(crate) struct Blocks {
     pub(crate) medium: Medium,
+    /// The link to redb's list of tables. A link is a page's offset, length and checksum.
     catalog: Option<Link>,
+    /// The link to the root page of the table `values`, once it has been looked up.
     root: OnceLock<Option<Link>>,
 }
 
@@ -49,6 +51,8 @@ impl Blocks {
         Blocks { medium: medium.clone(), catalog: medium.catalog(), root: OnceLock::new() }
     }
 
+    /// Calls `visit` with the page at `link`, which is taken from the cache, or else read, checked and
+    /// cached.
     fn with_page<T>(&self, link: Link, visit: impl FnOnce(&Page<'_>) -> Option<T>) -> Option<T> {
         let Branches { pages, capacity } = &self.medium.branches;
         if let Some((_, bytes)) = pages.read().get(&link.offset).filter(|(sum, _)| *sum == link.checksum) {
@@ -75,10 +79,12 @@ impl Blocks {
         let root = self.root.get().copied().unwrap_or_else(|| self.with_page(self.catalog?, root_in));
         let mut link = (*self.root.get_or_init(|| root))?;
         let mut count = 1;
+        // Descend through the branch pages. A leaf holds one block, and is recognized by its length.
         while link.len() != BLOCK_PAGE {
             (link, count) = self.with_page(link, |page| {
                 let mut children = page.children_from(&block.to_le_bytes());
                 let (first, _) = children.next()?;
+                // Count the next children that hold the next blocks and are also next in the file.
                 let following = (1..most).zip(children).take_while(|(step, (next, bound))| {
                     (next.offset, next.len()) == (first.offset + step * BLOCK_PAGE as u64, BLOCK_PAGE)
                         && bound.is_none_or(|bound| bound == (block + step).to_le_bytes())
@@ -92,7 +98,7 @@ impl Blocks {
 
 /// Converts a position in the stream of values to the position that it would have if the pages of all blocks,
 /// with their headers, were contiguous.
-fn paged(position: u64) -> u64 {
+fn paged_position(position: u64) -> u64 {
     position + (position / BLOCK as u64 + 1) * (BLOCK_PAGE - BLOCK) as u64
 }
 
@@ -100,7 +106,7 @@ fn paged(position: u64) -> u64 {
 #[derive(Default)]
 pub(crate) struct DirectReader {
     buffer: Vec<u8>,
-    /// The [`paged`] positions that the buffer has.
+    /// The [`paged_position`] positions that the buffer has.
     buffered: std::ops::Range<u64>,
     /// The part of the stream that was read sequentially. The read-ahead grows with its length.
     streak: std::ops::Range<u64>,
@@ -111,14 +117,17 @@ pub(crate) struct DirectReader {
 impl DirectReader {
     /// Appends the unverified bytes of a span to `into`.
     pub(crate) fn read(&mut self, blocks: &Blocks, span: Span, into: &mut impl BufMut) -> Option<()> {
+        // A span that begins less than a page after the previous one continues the sequential read.
         let follows = span.begin.wrapping_sub(self.streak.end) < PAGE as u64;
         let start = if follows { self.streak.start } else { span.begin };
         self.streak = start..span.begin + u64::from(span.length);
+        // Read ahead four times what was read sequentially so far, but no more than the upcoming spans are
+        // expected to need. `wanted` is the paged position at which the read ends.
         let needed = self.upcoming.map_or(MAX_AHEAD, |spans| spans as u64 * u64::from(span.length));
-        let wanted = paged(self.streak.end + (4 * (span.begin - start)).min(needed).min(MAX_AHEAD));
+        let wanted = paged_position(self.streak.end + (4 * (span.begin - start)).min(needed).min(MAX_AHEAD));
         for (block, bytes) in span.pieces() {
             let page = block * BLOCK_PAGE as u64;
-            let from = paged(block * BLOCK as u64 + bytes.start as u64);
+            let from = paged_position(block * BLOCK as u64 + bytes.start as u64);
             if from < self.buffered.start || from + bytes.len() as u64 > self.buffered.end {
                 let (offset, count) =
                     blocks.locate(block, (wanted - page).div_ceil(BLOCK_PAGE as u64).min(MAX_BLOCKS))?;

@@ -59,8 +59,8 @@ impl Error {
         matches!(self, Error::Storage(what) if what.contains("No space left on device"))
     }
 
-    /// Use this where the file is known to have been a store: it turns the error for an unknown format into
-    /// one for damage.
+    /// Turns the error for an unknown file format into [`Error::Corrupt`]. Use this where the file is known
+    /// to have been a store.
     #[must_use]
     pub fn for_known_store(self) -> Error {
         match self {

@@ -30,6 +30,7 @@ pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
     live: u64,
+    /// Table changes that apply only to the output: see [`Export::amend`].
     amendments: Vec<TableOp>,
     health: Arc<Health>,
 }
@@ -66,7 +67,7 @@ impl Export {
         &self.consistent
     }
 
-    /// The least that this state occupies without compression, in a store or in a bbolt file.
+    /// A lower bound of this state's uncompressed size, in a store or in a bbolt file.
     pub fn live_bytes(&self) -> u64 {
         self.live
     }
@@ -160,6 +161,7 @@ impl Export {
         let unconfirmed = &self.health.has_unconfirmed_snapshot;
         let verifies = unconfirmed.swap(true, Ordering::Relaxed);
         self.fill(&mut writer, None, if verifies { Records::Verified } else { Records::Whole })?;
+        // If the values were not verified here, the snapshot stays unconfirmed until its receiver accepts it.
         unconfirmed.store(!verifies, Ordering::Relaxed);
         writer.end()
     }
@@ -172,6 +174,7 @@ impl Export {
     ) -> Result<(), Error> {
         let mut rows_done = false;
         for table in Table::ALL {
+            // Buckets are written in the order of their names, so the rows go between two tables.
             if !rows_done && table.name() > ROW_BUCKET {
                 self.write_rows(writer, records)?;
                 rows_done = true;
@@ -220,7 +223,7 @@ impl Export {
         }
         let bucket = ROW_BUCKET.as_bytes();
         writer.bucket(bucket)?;
-        let mut rows = Rows { reader: self.durable.reader(), records, stays_compressed, room: Vec::new() };
+        let mut rows = Rows { reader: self.durable.reader(), records, stays_compressed, buffer: Vec::new() };
         let mut name = Vec::new();
         let mut verifier = self.durable.reader();
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
@@ -247,6 +250,7 @@ impl Export {
         writer.bucket(bucket)?;
         let amended = self.amendments.iter().filter(|op| op.table == table);
         let mut amended = BTreeMap::from_iter(amended.map(|op| (&op.key[..], op.value.as_deref())));
+        // A stored storage version is never exported: it is replaced by the given one, or left out.
         amended.insert(STORAGE_VERSION, storage_version.map(str::as_bytes));
         let mut added = amended.iter().filter_map(|(key, value)| Some((*key, (*value)?))).peekable();
         let entries = self.read(|| self.durable.table(table))?;
@@ -313,7 +317,8 @@ struct Rows<'t> {
     reader: RowReader<'t>,
     records: Records,
     stays_compressed: bool,
-    room: Vec<u8>,
+    /// A reused buffer for a compressed row, or for filler bytes.
+    buffer: Vec<u8>,
 }
 
 impl Rows<'_> {
@@ -324,20 +329,21 @@ impl Rows<'_> {
             Stored::Whole { tombstone, record } => return Ok((tombstone.then_some(TOMBSTONE_MARK), record)),
             Stored::Apart { field, .. } => field,
         };
+        // A compressed row is sent as the length of its zstd frame, the frame, and the stored row.
         if self.stays_compressed && field.dictionary.is_some() {
-            field.span.length.to_be_bytes()[..].clone_into(&mut self.room);
+            field.span.length.to_be_bytes()[..].clone_into(&mut self.buffer);
             match self.records {
-                Records::Whole | Records::Verified => self.reader.read_span(field.span, &mut self.room)?,
-                Records::Lengths => self.room.resize(self.room.len() + field.span.length as usize, 0),
+                Records::Whole | Records::Verified => self.reader.read_span(field.span, &mut self.buffer)?,
+                Records::Lengths => self.buffer.resize(self.buffer.len() + field.span.length as usize, 0),
             }
-            self.room.extend_from_slice(stored);
-            return Ok((Some(COMPRESSED_MARK), &self.room));
+            self.buffer.extend_from_slice(stored);
+            return Ok((Some(COMPRESSED_MARK), &self.buffer));
         }
         let record = match self.records {
             Records::Whole | Records::Verified => self.reader.record(key, stored)?.1,
             Records::Lengths => {
-                self.room.resize(row.record_len().max(self.room.len()), 0);
-                &self.room[..row.record_len()]
+                self.buffer.resize(row.record_len().max(self.buffer.len()), 0);
+                &self.buffer[..row.record_len()]
             }
         };
         Ok((None, record))

@@ -40,6 +40,7 @@ impl Live {
         self.bytes.saturating_sub(self.saved)
     }
 
+    /// Replaces an item of `old` bytes by one of `new` bytes in the count. `None` is an absent item.
     pub(crate) fn change(&mut self, old: Option<u64>, new: Option<u64>) {
         let gone = old.unwrap_or(0);
         assert!(self.bytes >= gone, "{gone} bytes removed from a store that counts {}", self.bytes);
@@ -49,6 +50,7 @@ impl Live {
 
 /// How the long values of one file are written.
 pub(crate) struct Packing {
+    /// Values of at least this length are stored apart from their rows.
     apart_bytes: usize,
     compressor: Option<Compressor>,
 }
@@ -87,6 +89,7 @@ struct Encoder<'t> {
     packing: &'t mut Packing,
     uses: &'t mut Uses,
     values: Option<Appender<'t>>,
+    /// The bytes that compression has saved in these rows.
     saved: u64,
     encoded: Vec<u8>,
 }
@@ -102,6 +105,8 @@ impl Encoder<'_> {
         let field = match row {
             NewRow::Compressed(row) => {
                 self.encoded.clone_from(&row.encoded);
+                // The row still has the frame's position in the sender's store, and gets the one in this
+                // store.
                 move_field(key, store(&row.frame)?.begin, &mut self.encoded);
                 row.field
             }
@@ -167,6 +172,7 @@ impl Commit {
     ) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         let mut last = table.last().map_err(failed)?.map(|(key, _)| *key.value());
+        // Rows at or below the last stored key cannot be appended, and are inserted afterwards.
         let mut stragglers = Vec::new();
         let mut encoder = Encoder {
             transaction: &self.transaction,
@@ -229,6 +235,7 @@ impl Commit {
             let mut wanted = run.iter().peekable();
             let mut gone = 0;
             let mut damage = None;
+            // Keeps the rows that are not in `keys`, and all rows from the first damaged one on.
             let keep = |key: &RowKey, value: &[u8]| {
                 while wanted.next_if(|wanted| *wanted < key).is_some() {}
                 if damage.is_some() || wanted.next_if_eq(&key).is_none() {
@@ -298,6 +305,7 @@ impl Commit {
                 self.live.saved = self.live.saved.saturating_sub(field.saved());
             }
         }
+        // Stores the number of rows of each dictionary, and removes unused dictionaries.
         self.uses.write(&self.transaction)?;
         {
             let mut own = self.transaction.open_table(OWN).map_err(failed)?;
@@ -346,6 +354,7 @@ pub(crate) fn write(
         failpoints::hit("commitBeforePreCommitHook");
         let position: Vec<TableOp> = position(consistent).collect();
         commit.change_tables(&position)?;
+        // The ID of the last request lets the next start check that the store and the WAL belong together.
         commit.put_metadata(LAST_REQUEST, &log_position::encode(consistent.index, work.last_request))?;
         failpoints::hit("commitAfterPreCommitHook");
     }

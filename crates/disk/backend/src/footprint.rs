@@ -36,7 +36,7 @@ impl StoreFile<'_> {
         guard: impl FnOnce(File) -> SpaceGuard,
         live: u64,
     ) -> Result<(), Error> {
-        // Compression may shrink the data by any factor.
+        // With compression there is no lower bound of the needed space, so the check is skipped.
         let Some(path) = self.0.shared.path.as_ref().filter(|_| !self.0.shared.options.compresses) else {
             return Ok(());
         };
@@ -63,6 +63,7 @@ impl Footprint {
     pub fn read(path: &Path) -> Option<Footprint> {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         let read = |name: &str| {
+            // `OWN` is the table of the store's metadata.
             read_entry(&|bytes, at| file.read_exact_at(bytes, at), OWN.name(), name.as_bytes()).ok()
         };
         let count = |name| open::number(name, read(name)?.as_deref()).ok();

@@ -34,6 +34,7 @@ pub(crate) fn hash_of(durable: &Durable) -> Result<u32, Error> {
     let mut hash = 0;
     let mut rows_done = false;
     for table in Table::ALL {
+        // The rows are etcd's bucket `key`, which sorts between the tables.
         if !rows_done && table.name() > "key" {
             hash = hash_rows(hash, durable)?;
             rows_done = true;
@@ -85,6 +86,8 @@ pub(crate) fn append_stored(
                 // This compares the value with `checksum`.
                 reader.record(key, stored)?;
             }
+            // `rest` is the record without its value field, which belongs at offset `at`. The field's own
+            // checksum is combined into the hash, with the same result as hashing its bytes.
             let hash = append_row(hash, key, false, &rest[..at]);
             let hash = crc32c::concatenate(hash, checksum, field.length);
             crc32c::crc32c_append(hash, &rest[at..])

@@ -21,9 +21,11 @@ pub(crate) struct Health {
     /// The first damage. It is kept apart from `failure`, because redb fails all calls after damage, and
     /// another thread may record such a secondary failure first.
     damage: OnceLock<Error>,
-    /// Damage in a value that no client has needed, which leaves the store open.
+    /// Damage that was found in a value which no client was reading, as during an export. The store stays
+    /// open.
     cold_damage: OnceLock<Error>,
-    /// Whether compressed values were sent that neither side is known to have verified.
+    /// Set when a snapshot was sent with compressed values that this member did not verify, until the
+    /// receiver confirms it.
     pub(crate) has_unconfirmed_snapshot: AtomicBool,
     /// Set if a call has panicked. redb panics on damage that an earlier release has copied into a page with
     /// a valid checksum.

@@ -76,13 +76,20 @@ impl std::fmt::Debug for Target<'_> {
 
 /// How a new state replaces the old one on disk.
 enum Switch<'a> {
-    Rename { from: PathBuf, to: PathBuf, number: usize },
+    /// Rename the file `from` to `to`. `number` distinguishes the files of the states that this process
+    /// receives.
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+        number: usize,
+    },
     Call(Box<dyn FnOnce() -> io::Result<()> + Send + 'a>),
 }
 
 /// A state whose pairs are arriving. Dropping it deletes it.
 pub struct Receiving<'a> {
     backend: Backend,
+    /// Writes the arriving pairs, the keys and values of etcd's buckets, to `database`.
     filling: Filling,
     database: Arc<Database>,
     medium: Medium,
@@ -270,6 +277,7 @@ impl Backend {
     pub fn install(&self, incoming: Incoming<'_>) -> Result<Installed<'_>, Error> {
         let Incoming { new, switch, mut temporary } = incoming;
         let Shared { installs, copying, health, writer, .. } = &*self.shared;
+        // A running defragmentation checks this counter, and releases `copying` by giving up.
         installs.fetch_add(1, Ordering::Relaxed);
         let copying = copying.lock();
         installs.fetch_sub(1, Ordering::Relaxed);
@@ -283,6 +291,7 @@ impl Backend {
                 Error::Storage(format!("cannot replace the old database with the received snapshot: {error}"))
             }),
         })?;
+        // The file is the store now, and must not be deleted.
         temporary.0 = None;
         writer.inode = self.shared.path.as_deref().and_then(crate::scrub::inode);
         Ok(Installed { backend: self, _copying: copying, writer, new: Some(new) })
@@ -309,6 +318,7 @@ impl<'a> Receiving<'a> {
         let store = (&*self.database, &self.medium);
         let (live, newest) = self.filling.finish(store, expected.as_ref(), old.as_ref().unwrap_or(&at))?;
         let Receiving { backend, database, medium, switch, temporary, .. } = self;
+        // The guard that fails writes before the disk is full applies only while the state is incomplete.
         *medium.space.lock() = None;
         let durable = Arc::new(Durable::of(&database, &medium)?);
         backend.shared.disk.add(Cause::Snapshot, medium.written.load(Ordering::Relaxed));
@@ -349,6 +359,7 @@ impl Incoming<'_> {
         let kept = open::sibling(to, &format!("{}{number}", kept_suffix(self.new.at.index)));
         std::fs::rename(&*from, &kept).map_err(|error| io_failed("cannot rename", from, &error))?;
         from.clone_from(&kept);
+        // If the sync fails, the file is deleted under its new name.
         self.temporary.0 = Some(kept);
         open::sync_parent(to)?;
         self.temporary.0 = None;
@@ -428,6 +439,7 @@ impl Installed<'_> {
         };
         self.writer.replace_database(database, medium, live, old.generations.iter().cloned());
         self.writer.packing = Packing::new(&shared.options);
+        // The measured ratio of file bytes to live bytes was that of the old file.
         shared.forget_density();
         drop(old);
         shared.flush_signal.notify_writer();

@@ -89,6 +89,7 @@
 //! - A long value is stored *apart* from its row, in the *stream* of all long values (`values.rs`).
 //! - Background work *gives way* to clients by resting between its steps ([`pace`]).
 //! - `planted::is` enables a deliberate bug, in test builds only.
+//! - A *span* is the place of one value in that stream, which is stored in *blocks* of equal size.
 
 mod advice;
 mod backend;

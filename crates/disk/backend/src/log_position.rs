@@ -16,7 +16,8 @@ use crate::open::{number, own};
 use crate::scrub::read_entry;
 use crate::tables::{CONSISTENT_INDEX, OWN, Table};
 
-/// The key of the record in `OWN`. Its value is the index and the request's ID, both big endian, or empty.
+/// The key of the record in `OWN`, the table of the store's metadata. Its value is the index and the
+/// request's ID, both big endian, or is empty if the ID is unknown.
 pub(crate) const LAST_REQUEST: &str = "last_request";
 
 /// How far the durable state of a store has applied its log, and which log that is.
@@ -38,6 +39,7 @@ impl LogPosition {
         let index = read_entry(read_at, Table::Meta.name(), CONSISTENT_INDEX)?;
         let index = number("consistent_index", index.as_deref())?;
         let record = match read_entry(read_at, OWN.name(), LAST_REQUEST.as_bytes()) {
+            // The record is optional, so a damaged one counts as unknown.
             Err(Error::Corrupt(_)) => None,
             read => read?,
         };

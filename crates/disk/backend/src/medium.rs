@@ -41,6 +41,7 @@ pub(crate) struct State {
     /// Access to the same bytes through the page cache alone, if the medium is a file.
     cached: Option<CachedFile>,
     checksums: Checksums,
+    /// A cache of the branch pages that locate long values.
     pub(crate) branches: Branches,
     length: AtomicU64,
     /// The number of bytes written so far.
@@ -48,9 +49,11 @@ pub(crate) struct State {
     /// The pages that a background thread or a draft has written, and that are held back from the file. They
     /// are not committed, so only the writer reads them.
     held: RwLock<HeldPages>,
-    most_held: usize,
+    max_held_bytes: usize,
     disk: pace::Disk,
+    /// How many bytes are written between two syncs while the thread gives way.
     step: Mutex<SyncStep>,
+    /// The bytes written since the last sync.
     unsynced: AtomicUsize,
     /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a
     /// failure. That is only for a file that a crash discards.
@@ -58,7 +61,8 @@ pub(crate) struct State {
     /// While this is set, nothing is synced. It is for a store that a crash discards, and that overwrites
     /// most of its pages.
     pub(crate) is_scratch: AtomicBool,
-    behind: RwLock<WriteBehind>,
+    /// The background writer, which writes and syncs a draft's pages on other threads.
+    background_writer: RwLock<WriteBehind>,
     /// Makes writes fail before the disk is full. Set while the file is a copy that can be abandoned.
     pub(crate) space: Mutex<Option<SpaceGuard>>,
 }
@@ -71,7 +75,7 @@ impl Medium {
         cache: usize,
     ) -> io::Result<Medium> {
         let length = AtomicU64::new(inner.len()?);
-        let (checksums, written, held, unsynced, is_draft, behind) = Default::default();
+        let (checksums, written, held, unsynced, is_draft, background_writer) = Default::default();
         Ok(Medium(Arc::new(State {
             branches: Branches::new(cache / 8),
             inner: inner.into(),
@@ -80,13 +84,13 @@ impl Medium {
             length,
             written,
             held,
-            most_held: cache.min(HELD_BYTES),
+            max_held_bytes: cache.min(HELD_BYTES),
             disk,
             step: Mutex::default(),
             unsynced,
             is_draft,
             is_scratch: AtomicBool::new(false),
-            behind,
+            background_writer,
             space: Mutex::default(),
         })))
     }
@@ -100,6 +104,8 @@ impl Medium {
         }
     }
 
+    /// Writes to the file. While clients need the disk for the WAL (`Disk::is_needed`), it first syncs if a
+    /// step's worth of bytes is unsynced, so that no sync of the WAL waits for more than that.
     fn write_in_steps(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let unsynced = self.unsynced.load(Ordering::Relaxed);
         if unsynced > 0 && unsynced + data.len() > self.step.lock().bytes() && self.disk.is_needed() {
@@ -117,7 +123,7 @@ impl Medium {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.behind.write().await_syncs()?;
+        self.background_writer.write().await_syncs()?;
         if self.is_scratch.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -127,8 +133,8 @@ impl Medium {
 
     /// Waits until the background writer has written any pending pages in this range.
     fn await_writes(&self, offset: u64, length: usize) -> io::Result<()> {
-        let is_writing = self.behind.read().is_writing(offset, length);
-        if is_writing { self.behind.write().await_writes() } else { Ok(()) }
+        let is_writing = self.background_writer.read().is_writing(offset, length);
+        if is_writing { self.background_writer.write().await_writes() } else { Ok(()) }
     }
 
     /// The current length in bytes.
@@ -136,7 +142,7 @@ impl Medium {
         self.length.load(Ordering::Relaxed)
     }
 
-    /// See [`Checksums::catalog`].
+    /// The link to redb's list of tables in the last commit.
     pub(crate) fn catalog(&self) -> Option<Link> {
         self.checksums.catalog()
     }
@@ -167,7 +173,7 @@ impl StorageBackend for Medium {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.write_held(HeldPages::first)?;
-        self.behind.write().await_writes()?;
+        self.background_writer.write().await_writes()?;
         self.inner.set_len(len)?;
         self.length.store(len, Ordering::Relaxed);
         Ok(())
@@ -175,14 +181,16 @@ impl StorageBackend for Medium {
 
     fn sync_data(&self) -> io::Result<()> {
         let is_draft = self.is_draft.load(Ordering::Relaxed);
+        // If no client needs the disk, a draft's pages go to the background writer, and the commit does not
+        // wait.
         if is_draft && !self.disk.is_needed() {
-            self.behind.write().await_writes()?;
+            self.background_writer.write().await_writes()?;
             self.admit(self.held.read().bytes())?;
             let pages = std::mem::take(&mut *self.held.write());
             let unsynced = self.unsynced.load(Ordering::Relaxed) + pages.bytes();
             let syncs = unsynced >= MAX_STEP;
             self.unsynced.store(if syncs { 0 } else { unsynced }, Ordering::Relaxed);
-            return self.behind.write().push(self.inner.clone(), pages, syncs);
+            return self.background_writer.write().push(self.inner.clone(), pages, syncs);
         }
         self.write_held(HeldPages::first)?;
         if is_draft { Ok(()) } else { self.sync() }
@@ -193,17 +201,18 @@ impl StorageBackend for Medium {
         self.checksums.record_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
         pace::worked(data.len());
+        // Only drafts and threads that give way hold pages back, to write them in the order of their offsets.
         if !self.is_draft.load(Ordering::Relaxed) && !self.disk.is_needed() {
             return self.write_in_steps(offset, data);
         }
         self.held.write().insert(offset, data);
-        self.write_held(|held| held.first().filter(|_| held.bytes() > self.most_held))
+        self.write_held(|held| held.first().filter(|_| held.bytes() > self.max_held_bytes))
     }
 
     fn close(&self) -> io::Result<()> {
         // Pages that are still held belong to no commit, and a draft is discarded anyway, so errors are
         // ignored.
-        let _ = self.behind.write().await_syncs();
+        let _ = self.background_writer.write().await_syncs();
         self.inner.close()
     }
 

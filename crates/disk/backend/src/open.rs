@@ -238,6 +238,7 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     // The file is not locked yet, so apparent damage may come from another process that writes. Such errors
     // are ignored here: opening the file then reports either the lock or the damage.
     let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
+    // `FORMAT` is the key of the format marker in the metadata table `OWN`, and its current value.
     read_entry(&read_at, OWN.name(), FORMAT.0.as_bytes())
         .map_or(Ok(()), |format| check_format(format, &place))
 }
@@ -245,6 +246,7 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
 /// The error for a file of `size` bytes that lacks redb's magic number. If the file consists of whole pages,
 /// and is not etcd's, it counts as a store that has lost its header.
 fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
+    // bbolt's magic number.
     if start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes()) {
         Error::NotOurs(format!("{place} is a bbolt file, such as an etcd database or snapshot"))
     } else if size.is_multiple_of(PAGE as u64) {
@@ -254,6 +256,7 @@ fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
     }
 }
 
+/// Checks that the store has Cairn's format marker, with a version that this release can read.
 fn check_marker(database: &Database, place: &str) -> Result<(), Error> {
     let reads = database.begin_read().map_err(failed)?;
     check_format(own(&reads, FORMAT.0)?, place)

@@ -56,10 +56,11 @@ const CORE_NEEDED_FOR: Duration = Duration::from_millis(10);
 
 /// The recent activity of a store's clients. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Clients(Arc<Uses>);
+pub(crate) struct Clients(Arc<ClientActivity>);
 
+/// How clients use a store: when they last made any request, when they last wrote, and the disk of their WAL.
 #[derive(Debug, Default)]
-struct Uses {
+struct ClientActivity {
     requests: Activity,
     writes: Activity,
     wal: OnceLock<Disk>,
@@ -70,7 +71,7 @@ struct Activity {
     /// Set by each request. The background thread turns it into a time, so that requests need not read the
     /// clock.
     is_new: AtomicBool,
-    noticed: Mutex<Option<Instant>>,
+    last_seen: Mutex<Option<Instant>>,
 }
 
 impl Activity {
@@ -83,11 +84,11 @@ impl Activity {
     }
 
     fn is_within(&self, period: Duration, now: Instant) -> bool {
-        let mut noticed = self.noticed.lock();
+        let mut last_seen = self.last_seen.lock();
         if self.is_new.swap(false, Ordering::Relaxed) {
-            *noticed = Some(now);
+            *last_seen = Some(now);
         }
-        noticed.is_some_and(|noticed| now < noticed + period)
+        last_seen.is_some_and(|last_seen| now < last_seen + period)
     }
 }
 
@@ -147,7 +148,7 @@ impl Pace {
     }
 
     /// The clients to which the work gives way, unless it hurries.
-    fn uses(&self, now: Instant) -> Option<&Uses> {
+    fn uses(&self, now: Instant) -> Option<&ClientActivity> {
         let clients = self.clients.as_ref()?;
         let is_late = self.deadline.is_some_and(|deadline| now >= deadline);
         let is_behind =
@@ -162,6 +163,8 @@ impl Pace {
         // A read from the page cache occupies no disk, however long it is preempted.
         let asleep = spent.elapsed.saturating_sub(spent.cpu + spent.preempted);
         let disk = spent.writing + spent.reading.min(asleep);
+        // Disk time counts only if clients have written recently, and CPU time only if they have just made a
+        // request.
         let disk = disk * u32::from(uses.writes.is_within(ACTIVE_FOR, now));
         let cpu = spent.cpu * u32::from(uses.requests.is_within(CORE_NEEDED_FOR, now));
         let waited = spent.elapsed.saturating_sub(cpu + disk);
@@ -239,7 +242,7 @@ pub fn is_giving_way() -> bool {
     gives_way_to(|uses| &uses.requests)
 }
 
-fn gives_way_to(activity: fn(&Uses) -> &Activity) -> bool {
+fn gives_way_to(activity: fn(&ClientActivity) -> &Activity) -> bool {
     let now = Instant::now();
     PACE.with_borrow(|pace| pace.uses(now).is_some_and(|uses| activity(uses).is_within(ACTIVE_FOR, now)))
 }
@@ -292,6 +295,7 @@ impl Disk {
             return call();
         }
         let (done, took) = timed(call);
+        // Only time on the WAL's disk delays clients.
         if self.has_wal() {
             CURRENT_STEP.with_borrow_mut(|step| *sum(&mut step.spent) += took);
         }
@@ -316,6 +320,8 @@ impl Disk {
         self.has_wal() && gives_way_to(|uses| &uses.writes)
     }
 
+    /// Whether this thread does background work, and this disk shares a device with the WAL's or either is
+    /// unknown.
     fn has_wal(&self) -> bool {
         let overlaps = |wal: &Disk| {
             self.0.is_empty() || wal.0.is_empty() || self.0.iter().any(|device| wal.0.contains(device))
@@ -384,7 +390,7 @@ pub fn free_space(file: &File) -> io::Result<()> {
 }
 
 /// Removes a file that other processes may be reading, and frees its space in steps if none is. `scratch` is
-/// as for [`platform::remove_and_take`].
+/// a temporary name for the file while [`platform::remove_and_take`] checks for readers.
 ///
 /// # Errors
 /// It cannot be determined whether the file has readers, or the file system fails. The file may still exist

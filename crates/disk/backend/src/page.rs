@@ -86,6 +86,8 @@ pub(crate) struct Link {
 impl Link {
     fn decode(bytes: &[u8], number_at: usize, checksum_at: usize, layout: Layout) -> Option<Link> {
         let number = u64::from_le_bytes(array(bytes, number_at)?);
+        // A page number has the order in its top 5 bits, the region in bits 20 to 39, and the index within
+        // the region in the low bits.
         let order = (number >> 59) as u8;
         let region = number >> 20 & (REGION - 1);
         let index = number & ((REGION - 1) >> order);
@@ -120,10 +122,12 @@ pub(crate) struct Header {
 impl Header {
     pub(crate) fn parse(bytes: &[u8; HEADER]) -> Result<Header, Damage> {
         // No checksum covers these fields, and Cairn has never written other values.
+        // The page size, and the header pages and data pages of a region.
         let geometry = [12, 16, 20].map(|at| length(bytes, at));
         if geometry != [Some(PAGE), Some(0), Some(REGION as usize)] {
             return Err(Damage::Header("the page size or region size is invalid"));
         }
+        // Bit 0 selects the primary of the two commit slots, and bit 2 marks a two-phase commit.
         let flags = bytes[MAGIC.len()];
         let is_two_phase = flags & 4 != 0;
         let slot = |number: u8| Slot::parse(&bytes[64 + 128 * usize::from(number)..][..128]);
@@ -190,12 +194,14 @@ impl<'a> Page<'a> {
 
     /// The bytes that the checksum covers.
     fn used(&self) -> Option<&'a [u8]> {
+        // A page without keys is invalid.
         self.count.checked_sub(1)?;
         self.bytes.get(..if self.is_leaf { self.value_at(self.count)? } else { self.key_at(self.count)? })
     }
 
     /// The position of the list of the ends of the keys, which exists only if their widths vary.
     fn key_ends_at(&self) -> usize {
+        // After its header, a branch has a checksum (16 bytes) and a page number (8 bytes) for each child.
         if self.is_leaf { 4 } else { 8 + 24 * (self.count + 1) }
     }
 
@@ -216,6 +222,8 @@ impl<'a> Page<'a> {
         self.item_at(self.key_at(self.count)?, self.layout.value, self.value_ends_at(), number)
     }
 
+    /// The position of item `number` of a list that begins at `first`. The items have a fixed `width`, or
+    /// else their ends are listed at `ends_at`.
     fn item_at(&self, first: usize, width: Option<usize>, ends_at: usize, number: usize) -> Option<usize> {
         match (width, number.checked_sub(1)) {
             (Some(width), _) => first.checked_add(width.checked_mul(number)?),
@@ -268,6 +276,8 @@ impl<'a> Page<'a> {
     pub(crate) fn tables(&self) -> impl Iterator<Item = (&'a [u8], Link)> {
         let definitions = self.layout.is_catalog.then(|| self.entries()).into_iter().flatten();
         definitions.filter_map(|(name, definition)| {
+            // A definition has the root's flag at byte 9, and the widths of keys and values at bytes 42 and
+            // 47, each as a flag and a u32.
             let width = |at: usize| length(definition, at + 1).filter(|_| definition.get(at) != Some(&0));
             let layout = Layout { key: width(42), value: width(47), is_catalog: false };
             Some((name, Link::root(definition, 9, 10, layout)?))
@@ -279,6 +289,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
+/// Reads the little-endian u32 at `at`.
 fn length(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(array(bytes, at)?)).ok()
 }

@@ -17,6 +17,7 @@ use std::io::{self, Read, Write};
 /// The first bytes of a snapshot in Cairn's format. A bbolt file begins with zeros.
 pub const PAIRS_MAGIC: &[u8] = b"cairn pairs 1\n";
 
+/// The three zero lengths that end the pairs. The three lengths before each pair have the same size.
 const END: [u8; 12] = [0; 12];
 
 /// Counts the bytes that a [`Writer`] would write.
@@ -47,6 +48,7 @@ impl<F: Write> Writer<F> {
     }
 
     pub(crate) fn end(mut self) -> Result<F, Error> {
+        // An empty pair is encoded as `END`.
         self.put(&[], &[], &[])?;
         self.sink.write_all(&self.checksum.to_be_bytes()).map_err(unwritable)?;
         Ok(self.sink)

@@ -72,6 +72,7 @@ impl Backend {
         let allowed =
             (self.file().stored_bytes() / LIVE_PER_DEAD).max(self.shared.options.flush_bytes as u64);
         repacking.surplus = dead.saturating_sub(allowed);
+        // The cursor may be in the middle of the rows, so two arrivals at the end cover every row.
         repacking.laps = 2;
         Ok(())
     }
@@ -94,11 +95,13 @@ impl Backend {
         Ok(true)
     }
 
-    /// Writes rows of `source` again, as far as they still exist.
+    /// Writes the rows that were read from `source` again, which moves their values to the end of the stream.
+    /// Rows that were removed meanwhile are skipped.
     fn rewrite_rows(&self, rows: Vec<(RowKey, Row)>, source: Arc<Durable>) -> Result<(), Error> {
         let shared = &*self.shared;
         let mut writer = shared.writer.lock();
         shared.health.check()?;
+        // A snapshot or a defragmentation has replaced the database since the rows were read.
         if !source.is_of(&writer.database) {
             return Ok(());
         }
@@ -112,13 +115,15 @@ impl Backend {
             }
         }
         let mut commit = Commit::begin(&writer.database, writer.live)?;
-        // A failure is recorded under the lock: the next flush must not use a dictionary of this commit.
+        // A failure must close the store before `writer` is unlocked. Otherwise the next flush could use a
+        // compression dictionary that this commit has trained and never stored.
         shared.health.guard(|| commit.put_rows(existing.into_iter(), &mut writer.packing))?;
         assert_eq!(commit.live.bytes, writer.live.bytes, "live bytes after and before values were moved");
         writer.live = shared.finish(commit)?;
         shared.publish_live(writer.live);
         shared.disk.add(Cause::Compaction, writer.take_written());
         let durable = Durable::of(&writer.database, &writer.medium)?;
+        // No batch was flushed (0), so all generations stay.
         shared.publish(&mut writer, durable, 0);
         Ok(())
     }
@@ -129,7 +134,8 @@ impl Backend {
 fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, usize), Error> {
     let mut count = 0;
     let mut bytes = 0;
-    // No client waits for the commits of a scratch store, and its cache is too small to keep the values.
+    // A scratch store, which a crash discards, serves no clients, and its cache is too small to keep the
+    // values.
     let reads_values = !durable.blocks.medium.is_scratch.load(Ordering::Relaxed);
     for run in keys.chunk_by(is_close) {
         let mut rows = durable.rows.range::<&RowKey>(&run[0]..=&run[run.len() - 1]).map_err(failed)?;
@@ -174,6 +180,7 @@ impl Repacking {
             self.after = Some(key);
             pace::worked(value.value().len());
             let Some(span) = decode_row(&key, value.value())?.span() else { continue };
+            // The dead bytes that this value keeps allocated, as its share of those in its blocks.
             let held = span.dead_share(&dead)?;
             if held * LIVE_PER_DEAD > u64::from(span.length) {
                 let row = source.reader().row(&key, value.value())?;

@@ -6,7 +6,8 @@
 //! bytes as the whole file had when it began this one.
 //!
 //! A value may have been damaged before its page was hashed. So the pages of long values are read in the
-//! order of their rows, and each value is compared with the checksum in its row.
+//! order of their rows, and each value is compared with the checksum in its row. A *link* is the offset,
+//! length and checksum of a page, as its parent stores them. A *catalog* is a tree that lists tables.
 
 use crate::StoreFile;
 use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
@@ -93,6 +94,7 @@ impl StoreFile<'_> {
         // snapshot keeps the pages of Cairn's tables from being reused, but not those of redb's own.
         let writer = self.0.shared.writer.lock();
         let _pinned = self.0.shared.durable();
+        // Flushes wait for the lock, so this thread limits its rests.
         let hurry = self.0.shared.hurry_for_flushes();
         let read_at = open()?;
         let reader = Reader::new(&read_at);
@@ -141,8 +143,9 @@ fn check_tables(
         dictionary_root: root_of(&tables, DICTIONARIES.name()),
         dictionaries: BTreeMap::new(),
     };
-    let is_left = |table: &Vec<u8>| *table >= from.table && table != VALUES.name().as_bytes();
-    let mut tables = tables.into_iter().filter(|(table, _)| is_left(table)).peekable();
+    // The table of long values is skipped, since its pages are checked together with the rows.
+    let is_unchecked = |table: &Vec<u8>| *table >= from.table && table != VALUES.name().as_bytes();
+    let mut tables = tables.into_iter().filter(|(table, _)| is_unchecked(table)).peekable();
     while let Some((table, root)) = tables.next() {
         let after = from.after.as_deref().filter(|_| table == from.table);
         let mut left = if after.is_some() { from.left } else { length };
@@ -159,6 +162,8 @@ fn check_tables(
             }
             Ok(None)
         })?;
+        // The step has ended within this table, and the next one continues there unless the table's allowance
+        // is used up.
         if after.is_some() && left > 0 {
             return Ok(Some(ScrubCursor { table, after, left }));
         }

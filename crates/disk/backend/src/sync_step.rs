@@ -8,7 +8,9 @@
 use crate::pace::STEP;
 use std::time::Duration;
 
+/// The most bytes between two syncs. The least is [`STEP`].
 pub(crate) const MAX_STEP: usize = 4 << 20;
+/// The bytes of a probe.
 const PROBE: usize = 32 << 10;
 const STEPS_PER_PROBE: usize = 16;
 
@@ -21,6 +23,7 @@ pub(crate) struct SyncStep {
     bytes: usize,
     /// The times of the last probes, oldest first. Their median is the latency.
     probes: [Duration; 3],
+    /// The number of slow steps until the next probe; 0 if the next sync is a probe.
     until_probe: usize,
 }
 
@@ -37,7 +40,8 @@ impl SyncStep {
         if self.until_probe == 0 { PROBE } else { self.bytes }
     }
 
-    /// Adapts the step to a sync of `bytes`. The short remainder of a commit is ignored.
+    /// Adapts the step to a sync of `bytes` that lasted for `took`. A sync of much less than a step, as at
+    /// the end of a commit, is ignored.
     pub(crate) fn record(&mut self, bytes: usize, took: Duration) {
         if self.until_probe == 0 && bytes >= PROBE / 2 {
             self.probes = [self.probes[1], self.probes[2], took];
@@ -45,13 +49,14 @@ impl SyncStep {
         } else if bytes >= STEP / 2 {
             // A fast disk needs no probes.
             self.until_probe -= usize::from(took >= MIN_LATENCY);
-            // A probe that was slower than a step has waited for something else.
+            // A probe that was slower than this full step was delayed by other I/O, so its time is capped.
             self.probes = self.probes.map(|probe| probe.min(took));
             let mut sorted = self.probes;
             sorted.sort_unstable();
             // The ideal step lasts twice the latency, so `factor` scales the last step to that time.
             let factor = if sorted[1] < MIN_LATENCY { 0.0 } else { 2.0 * sorted[1].div_duration_f64(took) };
             let fitting = (bytes.min(self.bytes) as f64 * factor) as usize;
+            // The step shrinks by at most half at a time, and not at all after a sync that was fast enough.
             let least = if factor < 1.0 { self.bytes / 2 } else { self.bytes };
             self.bytes = fitting.max(least).clamp(STEP, MAX_STEP);
         }

@@ -145,8 +145,8 @@ const ROW_PREFIX: usize = 5;
 pub(crate) enum Stored<'a> {
     /// A row with its whole record.
     Whole { tombstone: bool, record: &'a [u8] },
-    /// A put whose value field is stored apart. `rest` is the record without it, which is an encoded
-    /// `KeyValue` too.
+    /// A put whose value field is stored apart. `rest` is the record without that field, which is an encoded
+    /// `KeyValue` too. `at` is the field's offset in the record, and `checksum` is its CRC-32C.
     Apart { rest: &'a [u8], field: Field, checksum: u32, at: usize },
 }
 
@@ -213,7 +213,8 @@ pub(crate) fn field_apart(row: &Row, apart: usize) -> Option<std::ops::Range<usi
     value_field(&row.record).filter(|field| field.len() >= apart)
 }
 
-/// Encodes a row into `value` whose value field, at `range` in the record, was stored at `field`.
+/// Encodes into `value` a row whose value field is stored apart. `range` is the place of the field in
+/// `record`, and `field` is its place in the stream of long values.
 pub(crate) fn encode_row_apart(
     key: &RowKey,
     record: &[u8],
@@ -302,7 +303,7 @@ pub(crate) const COMPRESSED_FORMAT: &[u8] = b"3";
 /// The previous format, in which every row holds its whole record.
 pub(crate) const WHOLE_ROWS_FORMAT: &[u8] = b"1";
 
-/// The key in `OWN` that marks a store of the previous format that was not rewritten yet.
+/// The key in `OWN` that is present while a store still has rows of the previous format.
 pub(crate) const OLD_FORMAT_ROWS: &str = "taken_over";
 
 /// The key in `OWN` of the count of live bytes, 8 bytes big endian.

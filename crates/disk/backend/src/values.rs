@@ -24,7 +24,8 @@ use redb::{AccessGuard, ReadTransaction, ReadableTable, Table, TableDefinition, 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
-/// The blocks by number. Numbers of removed blocks are not reused.
+/// The blocks by number. New values are appended after the last existing block, so a number is reused only if
+/// all later blocks were removed too.
 pub(crate) const VALUES: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("values");
 
 /// The number of dead bytes in each block that has any.
@@ -76,6 +77,7 @@ impl Span {
 
 /// The position of the value field in an encoded `KeyValue`, with tag and length; `None` for other bytes.
 pub(crate) fn value_field(record: &[u8]) -> Option<Range<usize>> {
+    // The protobuf tag of field 5, `value`, with wire type 2 (length-delimited). Wire type 0 is a varint.
     const VALUE: u8 = 5 << 3 | 2;
     let mut at = 0;
     while let Some(&tag) = record.get(at) {
@@ -168,6 +170,7 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
     let last = values.last().map_err(failed)?.map(|(number, bytes)| (number.value(), bytes.value().len()));
     let mut emptied = Vec::new();
     for (block, bytes) in blocks {
+        // Counts the work, and rests if this thread gives way to clients.
         crate::pace::worked(bytes);
         let before = dead.get(block).map_err(failed)?.map_or(0, |count| count.value() as usize);
         let length = last.filter(|(number, _)| *number == block).map_or(BLOCK, |(_, length)| length);

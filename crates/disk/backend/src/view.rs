@@ -30,6 +30,7 @@ pub(crate) struct Durable {
     pub(crate) values: ReadOnlyTable<u64, &'static [u8]>,
     transaction: ReadTransaction,
     decompressor: Decompressor,
+    /// Locates long values in the file, to read them directly and without redb.
     pub(crate) blocks: Blocks,
     database: Arc<Database>,
 }
@@ -64,7 +65,7 @@ impl Durable {
             frame: Vec::new(),
             direct: DirectReader::default(),
             values: values::Reader::new(&self.values),
-            room: Vec::new(),
+            record_buffer: Vec::new(),
         }
     }
 
@@ -90,7 +91,7 @@ pub(crate) struct RowReader<'t> {
     direct: DirectReader,
     values: values::Reader<'t, ReadOnlyTable<u64, &'static [u8]>>,
     /// The last record that had to be assembled.
-    room: Vec<u8>,
+    record_buffer: Vec<u8>,
 }
 
 impl RowReader<'_> {
@@ -104,17 +105,17 @@ impl RowReader<'_> {
     }
 
     /// The tombstone flag and the record of a decoded row. A record whose value is stored apart is assembled
-    /// in `room`.
+    /// in `record_buffer`.
     fn assemble<'a>(&'a mut self, key: &RowKey, row: Stored<'a>) -> Result<(bool, &'a [u8]), Error> {
         if let Stored::Whole { tombstone, record } = row {
             return Ok((tombstone, record));
         }
-        let mut room = std::mem::take(&mut self.room);
-        room.reserve_exact(row.record_len().saturating_sub(room.len()));
-        room.resize(row.record_len(), 0);
-        self.copy_record(key, row, &mut room)?;
-        self.room = room;
-        Ok((false, &self.room))
+        let mut record_buffer = std::mem::take(&mut self.record_buffer);
+        record_buffer.reserve_exact(row.record_len().saturating_sub(record_buffer.len()));
+        record_buffer.resize(row.record_len(), 0);
+        self.copy_record(key, row, &mut record_buffer)?;
+        self.record_buffer = record_buffer;
+        Ok((false, &self.record_buffer))
     }
 
     /// Fills `into`, which has the length of the row's record, with that record.
@@ -126,6 +127,7 @@ impl RowReader<'_> {
             }
             Stored::Apart { rest, field, checksum, at } => (rest, field, checksum, at),
         };
+        // Test builds count units of work, to check the cost of requests.
         planted::work::count(into.len() / 100);
         let value_end = at + field.length as usize;
         into[..at].copy_from_slice(&rest[..at]);
@@ -167,9 +169,10 @@ impl RowReader<'_> {
     /// As [`RowReader::record`], in an allocation of its own.
     pub(crate) fn row(&mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
         let (tombstone, record) = self.record(key, stored)?;
-        // Only a record that was assembled in `room` can be as long as its row.
+        // A record that is stored whole is shorter than its encoded row, and is copied. A longer one was
+        // assembled in `record_buffer`, which is taken instead of copied.
         let copy = (record.len() < stored.len()).then(|| Bytes::copy_from_slice(record));
-        Ok(Row { tombstone, record: copy.unwrap_or_else(|| std::mem::take(&mut self.room).into()) })
+        Ok(Row { tombstone, record: copy.unwrap_or_else(|| std::mem::take(&mut self.record_buffer).into()) })
     }
 }
 
@@ -278,6 +281,8 @@ impl Snapshot {
         })
     }
 
+    /// Visits the rows of a range in order, merging the generations with redb. A buffered row hides a stored
+    /// one with the same key.
     fn walk(
         &self,
         range: (Bound<RowKey>, Bound<RowKey>),
@@ -296,14 +301,14 @@ impl Snapshot {
         for entry in stored.map_err(failed)? {
             let (key, value) = entry.map_err(failed)?;
             let key = key.value();
-            let mut written_over = false;
+            let mut is_shadowed = false;
             while let Some((at, row)) = buffered.next_up_to(key) {
-                written_over = at == *key;
+                is_shadowed = at == *key;
                 if visit(&at, RowLocation::Buffered(&row))?.is_break() {
                     return Ok(());
                 }
             }
-            if !written_over && visit(key, RowLocation::Stored(value.value()))?.is_break() {
+            if !is_shadowed && visit(key, RowLocation::Stored(value.value()))?.is_break() {
                 return Ok(());
             }
         }
@@ -315,6 +320,7 @@ impl Snapshot {
         Ok(())
     }
 
+    /// The keys of the first and the last row, if there are any rows.
     fn ends(&self) -> Result<Option<RangeInclusive<RowKey>>, Error> {
         let first = self.durable.rows.first().map_err(failed)?.map(|(key, _)| *key.value());
         let last = self.durable.rows.last().map_err(failed)?.map(|(key, _)| *key.value());
@@ -415,15 +421,15 @@ impl View {
     /// Visits the records at `keys` in place, each with its position in `keys`. Stops at the first missing
     /// record, and returns the number visited.
     ///
-    /// The records are found by one scan until it has skipped `others` unwanted rows, and then by separate
-    /// lookups. Unless `others` is 0, `keys` must be ascending.
+    /// The records are found by one scan until it has skipped `max_skipped` unwanted rows, and then by
+    /// separate lookups. Unless `max_skipped` is 0, `keys` must be ascending.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn read_each(
         &self,
         keys: &[RowKey],
-        mut others: usize,
+        mut max_skipped: usize,
         mut visit: impl FnMut(usize, FoundRecord<'_, '_>) -> Result<(), Error>,
     ) -> Result<usize, Error> {
         let mut reader = self.snapshot.durable.reader();
@@ -433,20 +439,22 @@ impl View {
                 RowLocation::Buffered(row) => Stored::Whole { tombstone: row.tombstone, record: &row.record },
                 RowLocation::Stored(stored) => decode_row(key, stored)?,
             };
+            // The number of records still to come limits the read-ahead.
             reader.direct.upcoming = Some(keys.len() - at - 1);
             visit(at, FoundRecord { reader: &mut reader, key, row })
         };
         let mut at = 0;
         self.health.guard_read(|| {
-            if let ([first, .., last], 1..) = (keys, others) {
+            // A scan needs at least two keys, and permission to skip rows.
+            if let ([first, .., last], 1..) = (keys, max_skipped) {
                 self.snapshot.walk((Bound::Included(*first), Bound::Included(*last)), |key, found| {
                     if *key == keys[at] {
                         visit(at, found)?;
                         at += 1;
                     } else {
-                        others -= 1;
+                        max_skipped -= 1;
                     }
-                    Ok(if others == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+                    Ok(if max_skipped == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
                 })?;
             }
             while let Some(key) = keys.get(at) {
@@ -565,8 +573,9 @@ impl View {
         let Some(ends) = self.health.guard_read(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
         let first = u128_of(ends.start());
         let last = u128_of(ends.end()) + 1;
-        // After a restore, the last row is a billion revisions above all others, which would then be in one
-        // range.
+        // After a restore, the last row is a billion revisions above all others, and an even split would put
+        // all of those into one range. So the ranges are computed up to the second last row, and the final
+        // one is extended.
         let previous = || {
             let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();
             Ok(row.map_err(failed)?.map(|(key, _)| u128_of(key.value()) + 1))

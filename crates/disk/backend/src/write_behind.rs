@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 type Task<T> = JoinHandle<io::Result<T>>;
+/// The thread of the latest sync, if one was started.
 type Syncing = Option<Task<()>>;
 
 /// The commits that are not durable yet. After a failure, every call fails, since their pages are lost.
@@ -39,6 +40,7 @@ impl WriteBehind {
             if written.is_ok() && !syncs {
                 return Ok(last_sync);
             }
+            // The previous sync must end before the next one starts, and before a failure is reported.
             last_sync.map_or(Ok(()), join).and(written)?;
             spawn("sync", move || platform::sync_data(|| disk.sync_data())).map(Some)
         };
@@ -65,7 +67,8 @@ impl WriteBehind {
         self.check(synced)
     }
 
-    /// Returns the first failure, if there is one.
+    /// Returns `result`, unless this or an earlier operation has failed. Then it records and returns the
+    /// first failure.
     fn check<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
         let first = match (result, &self.failure) {
             (Ok(done), None) => return Ok(done),

@@ -14,7 +14,7 @@ use crate::{Reader, Writer, digest};
 /// If the result violates what [`Reader`] documents.
 pub fn database(input: &[u8]) {
     match input.split_first() {
-        Some((way, rest)) if way % 2 == 0 => file(rest),
+        Some((mode, rest)) if mode % 2 == 0 => file(rest),
         Some((_, rest)) => pages(rest),
         None => {}
     }

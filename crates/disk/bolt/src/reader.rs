@@ -204,6 +204,7 @@ fn list_buckets<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Result<V
         }
         let mut header = [0; BUCKET];
         source.read_at(value_at, &mut header)?;
+        // A root page of 0 means that the bucket's only leaf follows inline.
         let start = match u64_at(&header, 0) {
             0 => {
                 let at = value_at + BUCKET as u64;

@@ -74,8 +74,8 @@ impl Scan {
     ) -> Result<(), E> {
         let mut reader = Reader::open(self.others)?;
         // If the bucket of revisions is small, it is stored inline, and has not been visited yet.
-        let is_left = |bucket: &&[u8]| *bucket != REVISIONS || self.last_revision.is_empty();
-        for bucket in reader.buckets().filter(is_left).map(<[u8]>::to_vec).collect::<Vec<_>>() {
+        let is_unvisited = |bucket: &&[u8]| *bucket != REVISIONS || self.last_revision.is_empty();
+        for bucket in reader.buckets().filter(is_unvisited).map(<[u8]>::to_vec).collect::<Vec<_>>() {
             reader.for_each(&bucket, |key, value| visit(&bucket, key, value))?;
         }
         Ok(())
@@ -89,6 +89,7 @@ impl Scan {
         let header = Header::decode(start);
         let page = self.others.length / PAGE as u64;
         let size = (1 + header.overflow as usize) * PAGE;
+        // The key length plus the value length of a leaf's first element.
         let first_pair = u32_at(start, HEADER + 8) as usize + u32_at(start, HEADER + 12) as usize;
         // Without this check, a damaged header could make the scan buffer the rest of the file.
         if header.id != page || size > SHARED_PAGE + first_pair {
@@ -104,6 +105,8 @@ impl Scan {
     ) -> Result<(), E> {
         let Header { id, flags, count, .. } = Header::decode(page);
         let elements = (0..count.into()).map(|number| element(page, flags, number));
+        // Pages of other buckets are kept. Leaves of revisions are visited now, and their branches are
+        // dropped.
         if count == 0 || !elements.clone().all(|pair| pair.is_some_and(|(key, _)| is_revision(key))) {
             self.others.pages.insert(self.others.length, page.to_vec());
         } else if flags == LEAF {
@@ -134,6 +137,7 @@ fn element(page: &[u8], flags: u16, number: usize) -> Option<Pair<'_>> {
 /// Whether `key` has the form of etcd's revision keys: two numbers of eight bytes around `_`, followed by `t`
 /// for a deletion.
 fn is_revision(key: &[u8]) -> bool {
+    // The three high bytes of the sub revision are always zero, which rules out other keys with `_` there.
     matches!(key.get(8..), Some([b'_', 0, 0, 0, _, _, _, _, _] | [b'_', 0, 0, 0, _, _, _, _, _, b't']))
 }
 

@@ -189,6 +189,7 @@ impl Level {
         if current.children.len() > 1 {
             return (previous, Some(current));
         }
+        // The last page has a single child, so it takes one from the page before it.
         if previous.children.len() > 2 {
             let (key, page) = previous.pop();
             let (last_key, last_page) = current.pop();

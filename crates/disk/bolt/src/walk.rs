@@ -146,6 +146,7 @@ impl Walk {
     /// Visits a page of the tree.
     fn enter<F: Read + Seek>(&mut self, source: &mut Source<F>, page: u64) -> Result<(), Error> {
         let damaged = |what| Err(Error::Damaged { page, what });
+        // Pages 0 and 1 are the meta pages.
         if page < 2 || page >= self.pages {
             return damaged("the page is outside the file");
         }

@@ -197,6 +197,7 @@ impl<F: Write> Writer<F> {
                     Root::Leaf(leaf) => leaf.write(&mut self.pages)?,
                 };
                 value.extend_from_slice(&page.to_le_bytes());
+                // The bucket's sequence number, which etcd does not use.
                 value.extend_from_slice(&0u64.to_le_bytes());
             }
         }

@@ -1,5 +1,6 @@
-//! Classifies the contents of a data directory by the names of its files. The server, the search among the
-//! directories that settings can mean, the offline commands and `cairn apply` all use this classification.
+//! Classifies the contents of a data directory by the names of its files. The server, the offline commands
+//! and `cairn apply` all use this classification. So does the choice of a directory when the settings are
+//! ambiguous, because etcd and earlier releases derive different paths from them.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use crate::{DataDir, Error, Replacement};
 pub struct Listing {
     /// The names in the data directory.
     pub root: Vec<String>,
-    /// The names in `member`, without a link to a database that is missing.
+    /// The names in `member`. The database's name is left out if it is a dangling symbolic link.
     pub member: Vec<String>,
     /// The names in `member/snap`, without a `db` that is empty or Cairn's.
     pub snapshots: Vec<String>,
@@ -58,9 +59,10 @@ pub struct Contents {
     pub is_being_replaced: bool,
     /// A restore is running or was interrupted.
     pub is_restoring: bool,
-    /// See [`crate::Deployment::is_named_by_settings`].
+    /// The member's settings named this directory at its first start: see
+    /// [`crate::Deployment::is_named_by_settings`].
     pub is_marked: bool,
-    /// See [`crate::Deployment::is_named_by_restore`].
+    /// A restore has created the member in this directory: see [`crate::Deployment::is_named_by_restore`].
     pub is_named_by_restore: bool,
     /// A restore has written the member, which has not started yet.
     pub is_restored: bool,
@@ -90,6 +92,8 @@ impl Listing {
 
     /// Decides what the directory holds.
     pub fn contents(&self) -> Contents {
+        // A member writes its directory IDs at its first start, and a replica writes its own record. A
+        // restore writes the log ID before any start.
         let has_record = self.has(StateFile::DirectoryIds) || self.has(StateFile::Replica);
         let has_run = has_record || self.has_applied || has_segments(&self.default_wal);
         let is_restored = self.has(StateFile::LogId) && !has_record;
@@ -140,7 +144,8 @@ impl Contents {
         matches!(self.data, Data::None | Data::Unused) && !self.is_being_replaced
     }
 
-    /// False until the first start of Cairn with this member, which may also be etcd's or a restored one.
+    /// True if Cairn has started with this member. False for a member of etcd or a restored one that Cairn
+    /// has not yet run.
     pub fn has_started(self) -> bool {
         self.has_member() && !self.is_restored && self.data != Data::Etcd
     }

@@ -46,6 +46,8 @@ impl DataDir {
         Ok(match start {
             Some(bytes) if bytes.is_empty() => DbHardLink::StandIn,
             Some(bytes) if bytes.starts_with(b"redb") => {
+                // A new database file, as of a defragmentation, gets the hard link just before it replaces
+                // the old one.
                 let is_successor = |other: &String| {
                     other.starts_with(DATABASE) && self.fs.is_same_file(&name, &self.member.join(other))
                 };
@@ -60,7 +62,7 @@ impl DataDir {
     }
 
     /// Makes `member/snap/db` a hard link to the database, replacing any file there. Records in the state
-    /// whether that path exists.
+    /// whether a file exists at that path afterwards, even if the link could not be created.
     ///
     /// # Errors
     /// The disk has failed, or the file system has no hard links.
@@ -98,9 +100,10 @@ impl DataDir {
         self.keep(&name, &name.with_extension(format!("found-{time}")))
     }
 
-    /// Makes room for [a copy](MemberState::into_copy): moves the database to where a repair at `time` would
-    /// keep it, with a copy of the state files, and returns that directory. The database moves last, so a
-    /// start that finds it repeats this.
+    /// Makes room for [a copy](MemberState::into_copy) of a database that is to replace the member's own.
+    /// Moves the member's database to `member-damaged-TIME`, copies the state files there, and returns that
+    /// directory. The database moves last, so after a crash the next start still finds it, and repeats these
+    /// steps.
     pub fn set_database_aside(&self, time: &str) -> Result<PathBuf, Error> {
         let aside = self.free_name(&self.kept(&Replacement::Repair(time.to_owned())).member)?;
         self.create_dir(&aside)?;

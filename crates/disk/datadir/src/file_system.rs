@@ -196,8 +196,8 @@ impl FileSystem for Local {
     }
 
     fn are_mounted_apart(&self, one: &Path, other: &Path) -> bool {
-        // Device numbers do not show a bind mount. Linux compares the mounts of a rename before it looks for
-        // the file.
+        // Device numbers do not reveal a bind mount. But Linux refuses a rename across mounts before it
+        // checks that the file exists, so renaming a missing file tests this without any effect.
         let renamed = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
         renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }
@@ -224,6 +224,7 @@ impl FileSystem for Local {
 
     fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()> {
         let owner = model.metadata().map(|model| (model.uid(), model.gid()))?;
+        // Only root can change owners, so for other users there is nothing to do.
         let mut left = Vec::from_iter(geteuid().is_root().then(|| dir.to_owned()));
         while let Some(path) = left.pop() {
             let found = path.symlink_metadata()?;

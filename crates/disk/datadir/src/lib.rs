@@ -31,6 +31,7 @@
 //! - A *conversion* rewrites etcd's data directory in Cairn's format, and an *export* does the reverse.
 //! - A *forced start* is a start with `--force-new-cluster`.
 //! - `planted::is` enables a deliberate bug, in test builds only.
+//! - A *repair* sets a damaged member's data aside, and lets the member join its cluster again.
 
 mod contents;
 mod db_hard_link;
@@ -240,6 +241,8 @@ impl DataDir {
     /// an unmounted disk are a missing WAL directory outside `member`, or a broken link. A bare mount point
     /// cannot be distinguished from an emptied directory.
     pub fn is_wal_removed(&self) -> Result<bool, Error> {
+        // The WAL's place is reachable if its directory exists, or if it belongs inside `member` and is
+        // simply absent.
         let is_inside = self.wal.starts_with(&self.member) && !self.exists(&self.wal)?;
         let is_present = is_inside || self.size(&self.wal)?.is_some() || planted::is("unmounted-wal-empties");
         Ok(is_present && !self.has_segments(&self.wal)? && !self.has_segments(&self.member.join("wal"))?)

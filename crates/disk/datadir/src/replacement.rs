@@ -138,6 +138,7 @@ impl Staged {
     /// the new one.
     pub fn commit(self) -> Result<Kept, Error> {
         let Steps { dir, why, building, .. } = &self.steps;
+        // The new files get the owner of this directory.
         let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
         for new in self.steps.wal_staging()?.iter().chain([building]) {
             dir.own_as(model, new)?;
@@ -166,8 +167,9 @@ impl Drop for Staged {
 impl DataDir {
     /// Begins to build a member that is to replace this one, which the caller has recovered and locked.
     ///
-    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and unless etcd
-    /// is involved, the state of an [emptied](crate::MemberState::into_empty) machine.
+    /// Two things belong to the machine and not to the data, and are carried over: a symbolic link
+    /// `member/wal`, and, except in a conversion, the deployment settings in the state files
+    /// ([`crate::MemberState::into_empty`]).
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
         // The mount would move away with the old `member`, and cover the new WAL with the old one after the
         // next boot.
@@ -354,6 +356,7 @@ impl DataDir {
 }
 
 /// The steps of one replacement. Each can be repeated.
+/// `building` is the new directory, and `aside` is the name of the old one after the commit.
 struct Steps {
     dir: DataDir,
     why: Replacement,
@@ -378,6 +381,8 @@ impl Steps {
         let dir = &self.dir;
         let cairn = dir.size(&dir.database())?;
         let etcd = dir.size(&dir.etcd_database())?;
+        // An atomic exchange leaves no `.aside` directory. The kind of database in `member` then shows
+        // whether it has happened.
         let is_exchanged = match self.why {
             Replacement::ToCairn => cairn.is_some(),
             Replacement::ToEtcd => cairn.is_none() && etcd > Some(0),
@@ -438,6 +443,8 @@ impl Steps {
         let dir = &self.dir;
         let mut kept = self.dir.kept(&self.why);
         if let Some(staging) = self.wal_staging()? {
+            // The new WAL was built in `wal`. The old files move to `old`, then `wal` is renamed to `ready`,
+            // and its files move into place.
             let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
             dir.sync(&staging)?;
             // As long as `new` exists, all files in the WAL's directory belong to the old WAL. In a
@@ -460,6 +467,7 @@ impl Steps {
             // A process that was killed may have left the removal of the staging directory unsynced.
             dir.sync(&dir.wal)?;
         }
+        // After an atomic exchange, the old member has the name of the directory under construction.
         for old in [&self.aside, &self.building] {
             if dir.exists(old)? {
                 kept.member = dir.keep(old, &kept.member)?;

@@ -133,12 +133,14 @@ impl DataDir {
     pub fn stage_restore(&self) -> Result<Restoring, Error> {
         let root = self.resolve(&self.root)?;
         let wal = self.resolve(&self.wal)?;
+        // If the WAL is within the data directory: its relative path, and the first component of that path.
         let inside = wal.strip_prefix(&root).ok().and_then(|path| Some((path, path.iter().next()?)));
         let mut workspaces = vec![Workspace::new(self, &self.root, BUILDING)?];
         let built = workspaces[0].path.clone();
         let (new_wal, moved) = match inside {
             Some((path, top)) if top == "member" => (built.join(path), None),
-            // What exists within the data directory may be another disk.
+            // The WAL can be built with the member and renamed only if its top directory does not exist yet.
+            // An existing one may be the mount point of another disk.
             Some((path, top)) if !self.exists(&root.join(top))? => {
                 (built.join(path), Some((built.join(top), self.root.join(top))))
             }
@@ -162,8 +164,9 @@ impl DataDir {
     /// The working directory of a restore that is running or was interrupted.
     pub fn unfinished_restore(&self) -> Option<PathBuf> {
         let all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
-        // A directory that cannot be read counts, since root may have run the restore for a service's user.
-        // So does one with a `member` and no marker, which may be meant for this data directory too.
+        // A directory that cannot be read counts, since root may have run the restore for a service's user. A
+        // directory that contains `member` counts even without the marker file, since it may be a restore for
+        // this data directory too.
         all.flatten()
             .filter(|path| self.is_directory(path))
             .find(|path| self.is_workspace(path).unwrap_or(true) || self.is_directory(&path.join("member")))
@@ -195,6 +198,7 @@ impl DataDir {
         let segment = self.wal.join(FIRST_SEGMENT);
         let mut start = [0; 512];
         let read = found(self.fs.open(&segment).and_then(|file| file.read_at(&mut start, 0)));
+        // The log ID is in the WAL's metadata record, near the start of the first segment.
         Ok(read.map_err(Error::io("read", &segment))?.is_some()
             && start.windows(8).any(|bytes| bytes == id.to_le_bytes())
             && self.size(&self.database())?.is_none())
@@ -205,8 +209,8 @@ impl DataDir {
         self.create_all(&self.root)?;
         self.sync_name(&self.root)?;
         if self.exists(&self.wal)? {
-            // The data directory or the WAL's may be a new mount, which belongs to root. The other one shows
-            // the service's user.
+            // Either the data directory or the WAL's directory may be a new mount that belongs to root. The
+            // WAL gets the owner of whichever does not, since that is the service's user.
             if let Some(model) = [&self.root, &self.wal].into_iter().find(|dir| !self.fs.belongs_to_root(dir))
             {
                 self.own_as(model, &self.resolve(&self.wal)?)?;

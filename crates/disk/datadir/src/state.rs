@@ -33,7 +33,7 @@ pub struct MemberState {
     pub role: Role,
     /// What distinguishes this directory's data from other data with the same member ID.
     pub identity: Identity,
-    /// The reasons not to trust its data.
+    /// The reasons not to trust this member's data.
     pub distrust: Distrust,
     /// The operations that are unfinished, or that a later start must know of.
     pub operations: Operations,
@@ -177,12 +177,14 @@ impl Operations {
     }
 }
 
-/// What a forced start needs to raise the revision.
+/// What a forced start needs in order to raise the revision above all that clients may have seen in the old
+/// cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raise {
     /// The highest revision that any surviving process has reported, even from another history.
     pub highest: i64,
-    /// The timeline of the backups that ends here.
+    /// The backup timeline (branch of the backup history) that the forced start ends, and the point at which
+    /// it does.
     pub parent: Option<Parent>,
 }
 
@@ -234,10 +236,11 @@ pub struct Deployment {
     /// earlier release chose by misreading the settings.
     pub is_named_by_settings: bool,
     /// A restore has created this member, so the directory is not one that an earlier release chose by
-    /// misreading the settings. Unlike [`Self::is_named_by_settings`], this does not hide the member from
-    /// settings that name this directory under etcd's rules.
+    /// misreading the settings. Unlike a directory with [`Self::is_named_by_settings`], this one is still
+    /// used if other settings name it under etcd's rules for deriving the path.
     pub is_named_by_restore: bool,
-    /// The `--rejoin-token` with which the cluster last had this member.
+    /// The value of `--rejoin-token` when this member last belonged to the cluster. After a removal, only a
+    /// start with another value joins again.
     pub rejoin_token: Option<String>,
     /// This member of etcd may be converted, whichever program supervises it. The operator or an export has
     /// allowed that.

@@ -126,8 +126,8 @@ pub trait DiskFile: Send + Sync {
     }
 }
 
-/// Gives a new file or directory the owner of the directory that it is in: root may start the member of a
-/// service that runs as another user.
+/// If this process runs as root, gives a new file or directory the owner of its parent directory. Root may
+/// start the member of a service that normally runs as another user, who must still be able to open the file.
 pub fn own_as_directory(file: &File, path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;

@@ -25,7 +25,7 @@ const SEGMENT: u64 = 4096;
 /// If the result violates what [`Recovered`] documents, or if the log cannot be appended to.
 pub fn log(input: &[u8]) {
     match input.split_first() {
-        Some((way, rest)) if way % 2 == 0 => segment(rest),
+        Some((mode, rest)) if mode % 2 == 0 => segment(rest),
         Some((_, rest)) => records(rest),
         None => {}
     }
@@ -42,14 +42,15 @@ fn segment(input: &[u8]) {
 /// A log of the records that `script` describes, with valid checksums, then damaged as it describes.
 fn records(script: &[u8]) {
     let mut script = Script(script);
-    // The log trusts the database's index, so it stays in the valid range.
+    // `from` is the database's index. The log does not validate it, so it is kept in the valid range here.
     let from = script.number() % (1 << 62);
     let damage = (script.byte(), script.byte());
-    check(&written(&mut script, damage), from);
+    check(&files_from_script(&mut script, damage), from);
 }
 
-/// The files that a script describes.
-fn written(script: &mut Script<'_>, (damage, place): (u8, u8)) -> BTreeMap<PathBuf, Vec<u8>> {
+/// The files that a script describes. `damage` selects how the last file is damaged, and `place` where, in
+/// 256ths of its length.
+fn files_from_script(script: &mut Script<'_>, (damage, place): (u8, u8)) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut encoder = Encoder::default();
     let mut files = BTreeMap::new();
     let mut name = SegmentName { seq: 0, first: 0 };
@@ -58,7 +59,8 @@ fn written(script: &mut Script<'_>, (damage, place): (u8, u8)) -> BTreeMap<PathB
     head(&mut encoder);
     while !script.0.is_empty() {
         match script.byte() % 16 {
-            // The next entry, of the same term or a later one; the records below are mostly invalid.
+            // The next entry in sequence. The other arms change the term, write other records, or begin a
+            // segment, and often make the log invalid.
             0..=4 => {
                 index = index.wrapping_add(1);
                 encoder.entry(&entry(term, index, script.short()));
@@ -171,8 +173,8 @@ fn check(files: &BTreeMap<PathBuf, Vec<u8>>, from: u64) {
     }
     let state = HardState { term: Term(term), vote: None, commit: hard_state.commit };
     let next = entry(term, index, b"next");
-    let written = wal.append(Some(&state), std::slice::from_ref(&next)).and_then(|()| wal.sync());
-    written.expect("the disk is a good one");
+    let files_from_script = wal.append(Some(&state), std::slice::from_ref(&next)).and_then(|()| wal.sync());
+    files_from_script.expect("the disk is a good one");
     drop(wal);
     let (_, after) = open(&disk, from).expect("what was written is read");
     assert_eq!(after.entries.last(), Some(&next));

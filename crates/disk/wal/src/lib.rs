@@ -69,6 +69,7 @@
 //! *Behind* a record or an index always means later in the log. The *head* of a segment is its first records,
 //! and the *tail* of the log is its end. A *reservation* is the record with the length that is reserved for a
 //! segment's file. `planted::is` enables a deliberate bug, in test builds only.
+//! A *frame* is the eight bytes with a record's length. A *snapshot marker* is a snapshot record.
 //!
 //! # Left out
 //! The crate has no thread: the owner calls [`Wal::prepare`] between batches.

@@ -23,14 +23,14 @@ pub(crate) struct MemoryDisk {
     /// The bytes that were read from all files.
     pub(crate) bytes_read: Arc<AtomicUsize>,
     /// The error that opening and creating files returns.
-    shortage: Mutex<Option<i32>>,
+    open_error: Mutex<Option<i32>>,
 }
 
 impl MemoryDisk {
     /// Makes opening and creating files fail with `errno`, until the next call.
     #[cfg(test)]
     pub(crate) fn refuse_files(&self, errno: Option<i32>) {
-        *self.shortage.lock().expect("no user of the disk panics while it holds it") = errno;
+        *self.open_error.lock().expect("no user of the disk panics while it holds it") = errno;
     }
 
     fn file(&self, contents: Contents) -> Box<dyn DiskFile> {
@@ -44,7 +44,7 @@ impl MemoryDisk {
     }
 
     fn check_files(&self) -> io::Result<()> {
-        match *self.shortage.lock().expect("no user of the disk panics while it holds it") {
+        match *self.open_error.lock().expect("no user of the disk panics while it holds it") {
             Some(errno) => Err(io::Error::from_raw_os_error(errno)),
             None => Ok(()),
         }

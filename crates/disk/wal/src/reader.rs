@@ -93,7 +93,8 @@ struct Run {
 }
 
 struct Walk {
-    /// The segment in which the scan began, and the position where it continues.
+    /// The number of the segment in which the scan began. The next fields are the position at which it
+    /// continues.
     began: u64,
     seq: u64,
     offset: u64,
@@ -139,6 +140,7 @@ impl LogReader {
         let result = loop {
             let view = self.view();
             let result = self.look_up(&mut known, &view, after, upto, bytes);
+            // If a segment was released during the read, the result may be wrong, and the read is repeated.
             if self.keeps(view.segments[0].seq) {
                 break result;
             }
@@ -176,6 +178,7 @@ impl LogReader {
     ) -> Result<Option<(Term, Vec<Entry>)>, WalError> {
         let Some(at) = first_needed(&view.segments, after) else { return Ok(None) };
         let needed = &view.segments[at..];
+        // A segment in between is missing.
         if needed.windows(2).any(|pair| pair[1].seq != pair[0].seq + 1) {
             return Ok(None);
         }
@@ -209,6 +212,8 @@ impl LogReader {
                         return Err(WalError::Damaged { file: path.clone(), offset: reader.at, reason });
                     }
                 };
+                // If this record installs a received snapshot, that replaces the log, and all earlier runs
+                // are obsolete.
                 let before = walk.replay.installed.as_ref().map(|meta| meta.index);
                 let meaning = walk.replay.apply(header.kind, reader.data());
                 meaning.map_err(|reason| WalError::Damaged { file: path.clone(), offset: at, reason })?;
@@ -220,6 +225,7 @@ impl LogReader {
                 if header.kind != Kind::Entry {
                     continue;
                 }
+                // This record is an entry, and `replay.last` is now its index.
                 let first = walk.replay.last;
                 while runs.back().is_some_and(|run| run.first >= first) {
                     runs.pop_back();
@@ -278,6 +284,7 @@ impl LogReader {
                 }
                 let damaged =
                     |reason: &str| WalError::Damaged { file: path.clone(), offset, reason: reason.into() };
+                // The entry's term and index.
                 let place = record::entry_place(reader.data()).map_err(damaged)?;
                 if place.1 >= end {
                     break;

@@ -55,9 +55,9 @@ impl Encoder {
         self.record(Kind::Metadata, Some([metadata, &[]]));
     }
 
-    /// A checksum record, which continues the chain as the first record of a segment. It states that the file
-    /// has at least `length` bytes for as long as it is the last segment. etcd ignores the data of such a
-    /// record.
+    /// Writes a reservation: a checksum record which states that the file has at least `length` bytes for as
+    /// long as it is the last segment. As the first record of a segment it also continues the checksum chain.
+    /// etcd ignores the data of such a record.
     pub(crate) fn reservation(&mut self, length: u64) {
         let length = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
         self.record(Kind::Crc, Some([&length, &reservation_check(length)]));
@@ -80,10 +80,12 @@ impl Encoder {
 
     /// A `walpb.Snapshot`.
     pub(crate) fn snapshot(&mut self, meta: &SnapshotMeta) {
+        // `Head` encodes protobuf fields by their numbers, without an allocation.
         let mut head = Head::default();
         head.number(1, meta.index.0);
         head.number(2, meta.term.0);
         let mut conf = Vec::new();
+        // The initial marker at index 0 has no configuration, as in etcd.
         if meta.index.0 > 0 {
             conf = meta.conf_state.encode();
             head.length(3, conf.len());
@@ -165,6 +167,7 @@ pub(crate) struct Header {
 /// frame and before the data; both must agree.
 pub(crate) fn decode_header(front: &[u8], len: u64) -> Result<Header, &'static str> {
     let mut fields = Fields { rest: front };
+    // A protobuf key is the field number times 8, plus the wire type: 0 for a varint, 2 for bytes.
     let kind = fields.expect_varint(1 << 3).ok_or("the record has no type field")?;
     let kind = Kind::from_number(kind).ok_or("the record has an unknown type")?;
     let crc = fields.expect_varint(2 << 3).ok_or("the record's checksum field is malformed")?;
@@ -223,6 +226,7 @@ pub(crate) fn decode_snapshot(data: &[u8]) -> Result<SnapshotMeta, &'static str>
         }
         seen += 1;
     }
+    // Index and term are both required, and are zero only together.
     if seen < 2 || (meta.index.0 == 0) != (meta.term.0 == 0) {
         return Err(BAD);
     }

@@ -35,6 +35,7 @@ pub struct Recovered {
     /// The log after `begins_after`: contiguous, with terms that never decrease.
     pub entries: Vec<Entry>,
     /// The last normal entry with data up to the requested index, if the segments that were read contain one.
+    /// The caller compares it with the database, to check that both belong to the same log.
     pub last_request: Option<Entry>,
     /// The terms of all entries in the segments that were read, for [`raft::Raft::compare_logs`].
     pub history: History,
@@ -58,6 +59,7 @@ pub(crate) struct Tail {
     pub(crate) file: Box<dyn DiskFile>,
     pub(crate) offset: u64,
     pub(crate) crc: u32,
+    /// The index of the last entry.
     pub(crate) last: Index,
     /// The length of the file, if the segment has no reservation record yet.
     pub(crate) unrecorded: Option<u64>,
@@ -119,7 +121,8 @@ pub(crate) fn recover(
     recover_last(disk, dir, last, crc, replay)
 }
 
-/// Reads the last segment, behind the others in `replay`, and repairs a torn tail.
+/// Reads the last segment and repairs a torn tail. `replay` has the state after the earlier segments, and
+/// `crc` their checksum chain.
 fn recover_last(
     disk: &dyn Disk,
     dir: &Path,
@@ -143,7 +146,8 @@ fn recover_last(
 
     let offset = reader.at;
     let size = reader.size;
-    // A crash does not shorten a file. If the zeros behind the last record are still there, only zeros were
+    // A crash does not shorten a file, so one that is shorter than its reservation was truncated. That is
+    // harmless only if a zero frame still follows the last record, which proves that only unused space was
     // lost.
     if size < reserved && (bad.is_some() || size - offset < FRAME as u64) {
         let reason = format!(

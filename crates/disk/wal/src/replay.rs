@@ -34,19 +34,21 @@ pub(crate) struct Replay {
     /// The index before the first of `entries`: `from`, or that of an installed snapshot ahead of it.
     pub(crate) base: Index,
     pub(crate) entries: Vec<Entry>,
-    /// The last request up to `from`, unless it was overwritten.
+    /// The last normal entry with data up to `from`, unless it was overwritten.
     pub(crate) last_request: Option<Entry>,
     /// False if only the positions of entries matter.
-    keep: bool,
+    keeps_entries: bool,
     /// Whether the last entry overwrote others.
     pub(crate) overwrote: bool,
     /// Runs of equal terms, as (first index, term).
     terms: VecDeque<(Index, Term)>,
+    /// A summary of each recent term, with which Raft detects logs that have diverged.
     pub(crate) history: History,
 }
 
 impl Replay {
-    /// Begins at a segment that was cut when `last` was the last index.
+    /// Begins at the start of a segment. `last` is the log's last index at the time when that segment was
+    /// created.
     pub(crate) fn new(from: Index, last: Index) -> Replay {
         Replay {
             from,
@@ -59,7 +61,7 @@ impl Replay {
             base: from,
             entries: Vec::new(),
             last_request: None,
-            keep: true,
+            keeps_entries: true,
             overwrote: false,
             terms: VecDeque::new(),
             history: History::default(),
@@ -68,7 +70,7 @@ impl Replay {
 
     /// Like [`Replay::new`], but keeps no entries.
     pub(crate) fn without_entries(last: Index) -> Replay {
-        Replay { keep: false, ..Replay::new(Index(0), last) }
+        Replay { keeps_entries: false, ..Replay::new(Index(0), last) }
     }
 
     /// Applies one record. The error explains why the record cannot follow those before it.
@@ -101,8 +103,8 @@ impl Replay {
         let terms = &self.terms;
         let last = self.last;
         if let Some(meta) = self.pending.take_if(|meta| {
-            let there = meta.index <= last && term_in(terms, meta.index) == Some(meta.term);
-            index == meta.index.next() && term >= meta.term && !there
+            let has_snapshot_entry = meta.index <= last && term_in(terms, meta.index) == Some(meta.term);
+            index == meta.index.next() && term >= meta.term && !has_snapshot_entry
         }) {
             self.install(meta);
         }
@@ -141,7 +143,7 @@ impl Replay {
         }
         self.last = index;
         self.history.push(&entry);
-        if index > self.from && self.keep {
+        if index > self.from && self.keeps_entries {
             self.entries.push(entry);
         } else if index <= self.from && entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             self.last_request = Some(entry);
@@ -161,7 +163,8 @@ impl Replay {
         }
         self.state = state;
         if let Some(meta) = self.pending.take_if(|meta| meta.index <= state.commit) {
-            // If the install was abandoned, the log has grown past the marker with entries of its own.
+            // The commit index has reached the pending snapshot. It was installed, unless the log has
+            // meanwhile received the entry at its index, which shows that the install was abandoned.
             if meta.index > self.last || self.term_at(meta.index).is_some_and(|term| term != meta.term) {
                 self.install(meta);
             }
@@ -170,8 +173,11 @@ impl Replay {
     }
 
     fn snapshot(&mut self, meta: SnapshotMeta) -> Result<(), String> {
-        let fits = meta.index <= self.last && self.term_at(meta.index).is_none_or(|term| term == meta.term);
-        if fits {
+        // A snapshot of this member's own database matches an entry of the log. Any other one was received
+        // from a leader.
+        let matches_log =
+            meta.index <= self.last && self.term_at(meta.index).is_none_or(|term| term == meta.term);
+        if matches_log {
             self.pending = None;
             self.snapshot = meta;
         } else if meta.index <= self.state.commit {

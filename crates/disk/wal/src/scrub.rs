@@ -86,6 +86,7 @@ impl LogScrub {
         let Some(position) = self.current.take().or_else(next) else { return Ok(false) };
         let seq = position.seq;
         self.current = match self.check(position, bytes) {
+            // The segment was released from the log during the check, so the result is ignored.
             _ if !self.log.keeps(seq) => {
                 self.chain = None;
                 None
@@ -100,6 +101,7 @@ impl LogScrub {
 
     /// Returns where to continue, or `None` at the end of the segment.
     fn check(&mut self, mut from: Position, bytes: u64) -> Result<Option<Position>, WalError> {
+        // The view lists the segments that are durable now.
         let view = self.log.view();
         let is_last = view.segments.last().is_some_and(|last| last.seq == from.seq);
         let (file, path, size) = self.log.open(&view, from.seq)?;
@@ -113,6 +115,7 @@ impl LogScrub {
                 Step::Record { header, at } => {
                     from.replay.apply(header.kind, reader.data()).map_err(|reason| damaged(at, reason))?;
                 }
+                // A segment always has a head, and the last one has records up to its synced length, `size`.
                 Step::End if reader.at == 0 || is_last && reader.at < size => {
                     return Err(damaged(reader.at, "records that were synced are missing".into()));
                 }

@@ -12,8 +12,8 @@ pub(crate) const SECTOR: u64 = 512;
 // Records begin at multiples of a frame, so that no frame is in two sectors.
 const _: () = assert!(SECTOR.is_multiple_of(FRAME as u64));
 
-/// A segment's number, and the next index at the time when it was begun. Ordered by number, which is the
-/// order of writing.
+/// The two parts of a segment's file name: its number, and the index after the log's last entry at the time
+/// when the segment was created. Ordered by number, which is the order of writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) seq: u64,
@@ -71,6 +71,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) at: u64,
     /// The checksum chain up to there; unknown before the head of the first segment that is read.
     pub(crate) crc: Option<u32>,
+    /// The place of the last record's data in `window`.
     data: std::ops::Range<usize>,
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     let is_one_bit = |frame: &[u8; FRAME]| u64::from_le_bytes(*frame).is_power_of_two();
     let (first, rest) = batch.split_at(batch.len().min((SECTOR - offset % SECTOR) as usize));
     let sectors = || std::iter::once(first).chain(rest.chunks(SECTOR as usize));
-    // The last sector is skipped, since a batch never ends with a frame.
+    // The test for a frame skips the last sector, since a batch never ends with a frame.
     !sectors().all(has_two_bits) || sectors().rev().skip(1).filter_map(<[u8]>::last_chunk).any(is_one_bit)
 }
 
@@ -87,6 +87,7 @@ fn explained_by_missing_sectors(reader: &mut Reader<'_>) -> Result<Result<(), St
         return Ok(Err("the record's length field is malformed".into()));
     };
     let body = at + FRAME as u64;
+    // True if the record, by its frame, extends past the end of the file.
     let short = len.checked_add(pad).is_none_or(|whole| whole > left - FRAME as u64);
     let end = if short { reader.size } else { body + len };
     let front_len = len.min(MAX_HEADER as u64).min(end - body);

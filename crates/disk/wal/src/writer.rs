@@ -60,15 +60,17 @@ pub struct Wal {
     marked_at: u64,
     /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
     needs_mark: bool,
-    /// The length of the last segment's file, if the next batch has to record it: an earlier release began
-    /// that segment.
+    /// The length of the last segment's file, if that segment has no reservation because an earlier release
+    /// created it. The next batch then writes one.
     unrecorded: Option<u64>,
     /// The index of the entry appended last.
     last: Index,
     encoder: Encoder,
     /// The file for the next segment, if it was prepared.
     next: Option<Box<dyn DiskFile>>,
+    /// The text of the first failure, after which every call fails.
     poison: Option<String>,
+    /// The lock on the directory.
     guard: Box<dyn Guard>,
 }
 
@@ -185,6 +187,7 @@ impl Wal {
         let wal = Wal {
             disk,
             dir: dir.into(),
+            // Only a file that was preallocated in full gets a reservation.
             unrecorded: tail.unrecorded.filter(|length| *length >= options.segment_bytes),
             options,
             kept: 0,
@@ -325,8 +328,8 @@ impl Wal {
         }
     }
 
-    /// Writes the mark that the next batch will begin with, without a sync. It proves that the last batch was
-    /// synced. For a full segment the next segment proves that.
+    /// Writes the mark that the next batch will begin with, without a sync. The mark proves that the last
+    /// batch was synced. A full segment needs none, since the existence of the next segment proves the same.
     fn write_mark_ahead(&mut self) -> io::Result<()> {
         let is_due = std::mem::take(&mut self.needs_mark) && self.encoder.buf.is_empty();
         if !is_due || self.marked_at == self.offset || self.offset >= self.options.segment_bytes {
@@ -565,8 +568,9 @@ fn sync_names(disk: &dyn Disk, guard: &dyn Guard, dir: &Path) -> Result<(), WalE
 /// Removes a segment that an earlier run of Cairn or etcd had prepared and not used.
 fn remove_stale(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.list(dir).map_err(io_error("list", dir))? {
-        let etcds = name.strip_suffix(".tmp").is_some_and(|n| matches!(n, "0" | "1"));
-        if name == NEXT || etcds {
+        // etcd prepares its segments as `0.tmp` and `1.tmp`.
+        let is_etcd_temporary = name.strip_suffix(".tmp").is_some_and(|n| matches!(n, "0" | "1"));
+        if name == NEXT || is_etcd_temporary {
             let path = dir.join(&name);
             disk.remove(&path).map_err(io_error("remove", &path))?;
         }

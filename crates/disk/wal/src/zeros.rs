@@ -4,9 +4,10 @@
 //! change of that mark to the journal. Where zeros were written before, a sync writes only the data. Readers
 //! see no difference.
 //!
-//! Such space is written twice, and for a large batch the journal is a small part of the cost. So zeros are
-//! written only while most of the recent bytes have come in small batches. Under Kubernetes they have not:
-//! pods would overwrite the zeros of each small lease update.
+//! Zeroed space is written twice, and for a large batch the journal is only a small part of the cost. So
+//! zeros are written only while most of the recent bytes have come in small batches. Counting bytes instead
+//! of batches matters under Kubernetes, where small lease updates alternate with large pod objects, which
+//! would use up the zeros.
 
 use std::io;
 
@@ -47,7 +48,7 @@ impl ZerosAhead {
     /// prevail. The file does not grow.
     ///
     /// # Errors
-    /// Those of the file. These zeros are not written again.
+    /// The file's errors. The range that failed is not retried.
     pub(crate) fn write(&mut self, file: &dyn DiskFile, log_end: u64) -> io::Result<()> {
         if self.balance < 0 || self.end >= log_end + SMALL_BATCH {
             return Ok(());

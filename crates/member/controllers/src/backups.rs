@@ -27,16 +27,16 @@ use crate::{LocalMember, MembershipHost};
 /// How long the writer waits for a read round or a commit.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the
-/// stop, this stays below the 30 seconds that Kubernetes and the systemd unit allow.
+/// How long a leader that is to stop goes on serving while it uploads an incremental backup. With the rest of
+/// the stop, this stays below the 30 seconds that Kubernetes and the systemd unit allow.
 pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
 /// The time that is left after [`LAST_UPLOAD`] for backing up the last writes. If backups are already
 /// failing, this shorter limit also replaces [`LAST_UPLOAD`].
 pub const LAST_WRITES: Duration = Duration::from_secs(5);
 
-/// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload
-/// once it has closed its connections.
+/// Begins to stop the backup writer. A leader first writes an incremental backup, so that little is left to
+/// upload once it has closed its connections.
 pub async fn wind_down(host: &impl LocalMember, control: &Control) {
     if host.raft().is_leader() && !has_handed_over(host.engine()) {
         let limit = if control.status().failures == 0 { LAST_UPLOAD } else { LAST_WRITES };
@@ -60,7 +60,8 @@ pub fn has_handed_over(engine: &Engine) -> bool {
 
 /// Whether this member must write no backups, because its data differs from the majority's.
 pub fn is_diverged(engine: &Engine) -> bool {
-    // Planted: outvoted-member-backs-up.
+    // Planted: outvoted-member-backs-up. `waits()` has the conditions that block this member.
+    // `Condition::allows` is the table of what a member may still do in each condition.
     engine.status().waits().differs_from_majority
         && !Condition::DiffersFromMajority.allows(Action::BackUp)
         && !planted::is("outvoted-member-backs-up")
@@ -104,6 +105,7 @@ pub(crate) fn own_flags(host: &impl LocalMember) -> Option<StateChange> {
 /// Records that the data of `member` differs from the majority's, so that this leader or a later one writes a
 /// new full backup.
 pub(crate) async fn distrust(host: &impl LocalMember, member: u64) {
+    // An empty record means that the cluster has no scheduled backups.
     if host.cluster().backups == Record::default() {
         return;
     }
@@ -112,6 +114,7 @@ pub(crate) async fn distrust(host: &impl LocalMember, member: u64) {
     while member == host.id() && leading_term(host.engine()).is_some() {
         host.sleep(host.settings().heartbeat).await;
     }
+    // Backups from before the entry `trusted_from` may have the member's wrong data.
     let change = Change::Differs { member, trusted_from: host.raft().committed() + 1 };
     commit_until_applied(host, Work::FullBackupRequest, StateChange::from(&change)).await;
 }
@@ -177,7 +180,9 @@ impl QuorumRequests {
 /// restores. None if that revision is compacted. Compute the hash before the drill, which may last longer
 /// than the time between two compactions.
 pub fn expected_hash(store: &Store, route: &Route) -> Option<HashKv> {
+    // A route is a full backup, followed by the incremental parts in `log`.
     let revision = route.log.last().map_or(route.full.revision, |part| part.revision);
+    // Long values enter the hash by their stored checksums, and are not read.
     store.hash_kv_with(revision, LongValues::Unread).ok()
 }
 

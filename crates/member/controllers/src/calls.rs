@@ -28,7 +28,8 @@ use crate::{CorruptionHost, IdentityHost, LocalMember, RepairHost};
 
 /// The header with the cluster ID.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The header with [`CorruptionHost::first_state`], in requests for hashes and sums. Only Cairn sends it.
+/// The header with [`CorruptionHost::first_state`], the origin of the sender's log, in requests for hashes
+/// and sums. Only Cairn sends it.
 const FIRST_STATE: HeaderName = HeaderName::from_static("x-cairn-restored-state");
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain";
@@ -131,12 +132,14 @@ pub async fn respond(
     })
 }
 
+// Whether the request presents another origin than this member's. False if either origin is unknown.
 fn has_other_first_state(host: &impl CorruptionHost, request: &Request<Bytes>) -> bool {
     let theirs = request.headers().get(FIRST_STATE);
     theirs.is_some_and(|theirs| host.first_state().is_some_and(|ours| ours != *theirs))
 }
 
-/// Marks a request as meant for the member `id`. If the members share a secret, it is sent to no other one.
+/// Marks a request as meant for the member `id`. If the members share a secret, the transport checks which
+/// member listens at the URL, and sends the request to no other member.
 pub fn addressed(id: u64, mut request: Request<Bytes>) -> Request<Bytes> {
     request.extensions_mut().insert(peer::client::To(id));
     request

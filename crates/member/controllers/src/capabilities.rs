@@ -33,11 +33,12 @@ impl Capability {
     /// Whether the entries of this capability may be proposed while a member does not respond.
     fn tolerates_silence(self, cluster: &Cluster) -> bool {
         match self {
-            // If the member skips this entry, the check before a fence detects that.
+            // A silent member that runs etcd skips this entry. The check before a fence finds that later, as
+            // `OtherIncarnation`.
             Capability::Incarnation => true,
             Capability::Fence => false,
-            // Once tenancy is on, every member has passed this check before. `cairn status` reports a member
-            // that lacks a rule.
+            // If tenants or kept history are in use already, every member has passed this check before.
+            // `cairn status` reports a member that has missed a tenant's settings.
             Capability::Tenancy => cluster.tenancy.is_on(),
         }
     }
@@ -90,6 +91,7 @@ async fn require(
 ) -> Result<(), CapabilityError> {
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
+        // Every release that responds to this request supports these entries, so the value is not needed.
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),
     }
 }
@@ -100,6 +102,7 @@ async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), Capabil
     let greeting = wire::encode(&wire::Request::default());
     let request = client::post(wire::PATH, "application/octet-stream", greeting);
     let body = probe(host, other, request, host.settings().peer_timeout()).await?;
+    // `source` is the responder's description of itself.
     let source = wire::decode::<wire::Response>(&body).map(|response| response.source);
     match source.filter(|source| source.id == other.id) {
         Some(source) if source.incarnation == host.cluster().lineage.incarnation => Ok(()),

@@ -18,8 +18,8 @@ pub trait CompactionHost: LocalMember {
     /// The progress of the compactor.
     fn compaction(&self) -> &CompactionProgress;
 
-    /// The newest revision that was current at least `ago` of cluster uptime ago, according to the stored
-    /// time index.
+    /// The newest revision that was current `ago` before now, according to the stored time index. Time in
+    /// which the cluster was down does not count.
     fn revision_ago(&self, ago: Duration) -> Option<i64>;
 
     /// Notifies the time index that the member has applied all writes that it acknowledged before its
@@ -31,8 +31,8 @@ pub trait CompactionHost: LocalMember {
         false
     }
 
-    /// The resource other than the quota that this process is too short of to keep history, if any. The text
-    /// continues a sentence that begins with the member's name.
+    /// Describes a shortage other than that of the quota, because of which kept history must be compacted
+    /// early. None if there is none. The text continues a sentence that begins with the member's name.
     fn shortage(&self) -> impl Future<Output = Option<&'static str>> {
         async { None }
     }
@@ -49,6 +49,7 @@ pub struct CompactionProgress {
     finished: watch::Sender<i64>,
     /// Locked during a step of the compactor, and during the installation of a snapshot.
     step: Mutex<()>,
+    /// The member that keeps this member's `--keep-history` from taking effect, if any.
     obstacle: Mutex<Option<CapabilityError>>,
 }
 

@@ -2,9 +2,9 @@
 //!
 //! | check | when | by | if members differ |
 //! |---|---|---|---|
-//! | initial | before clients are served, if the gate `InitialCorruptCheck` is on | a member that starts with data | it does not start |
+//! | initial | before clients are served, if the feature gate `InitialCorruptCheck` is on | a member that starts with data | it does not start |
 //! | periodic | every `--corrupt-check-time` | the leader | the alarm `CORRUPT` |
-//! | of compactions | every `--compact-hash-check-time`, unless the gate `CompactHashCheck` is off | the leader | the alarm `CORRUPT` |
+//! | of compactions | every `--compact-hash-check-time`, unless the feature gate `CompactHashCheck` is off | the leader | the alarm `CORRUPT` |
 //! | of sums | every five seconds | the leader | the alarm `CORRUPT` |
 //! | of its own consistency | after each start, and when another check names the member | every member | no alarm: see `consistency_status` |
 //!
@@ -115,6 +115,8 @@ pub(crate) async fn monitor(host: &impl RepairHost) {
 /// The leader's checks, which raise and clear the alarm `CORRUPT`.
 struct Monitor<'a, H> {
     host: &'a H,
+    /// The alarms for which this member has seen a cause. Only those are cleared when the data is equal
+    /// again, since an operator may have raised the others.
     causes: Mutex<Causes>,
 }
 
@@ -179,6 +181,8 @@ impl<H: RepairHost> Monitor<'_, H> {
             }
             let mut findings = compare_sums(host).await;
             self.end_alarms(&findings).await;
+            // These members have found damage on their own disks. That raises `REPAIR_BLOCKED` unless they
+            // are being repaired.
             for id in findings.self_reported() {
                 repair::leader::report_unrepaired(host, *id).await;
             }
@@ -203,6 +207,7 @@ impl<H: RepairHost> Monitor<'_, H> {
     /// Raises the alarm for the damaged members, except for those that repair themselves.
     async fn raise(&self, findings: &Findings) {
         let host = self.host;
+        // The damaged members that no alarm names yet.
         let mut named = &damaged(host, findings) - &raised(host);
         if !named.is_empty() && matches!(member_lists::compare(host).await, Ok(Some(_))) {
             // The member lists differ, so no member can be named. One alarm is enough to stop the writes.
@@ -212,8 +217,9 @@ impl<H: RepairHost> Monitor<'_, H> {
             if raised(host).contains(&id) {
                 continue;
             }
-            // If the alarm for member 0 refuses writes already, the member is named even during its repair,
-            // because that alarm is cleared by the member's removal.
+            // A member whose repair is under way normally gets no alarm, so that writes continue. But an
+            // alarm for member 0 stops writes anyway. An alarm that names the member then replaces it, and
+            // ends with the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
                 tracing::warn!(
                     "member-id" = format!("{id:x}"),
@@ -231,9 +237,11 @@ impl<H: RepairHost> Monitor<'_, H> {
             self.set_alarm(id, AlarmAction::Activate).await;
         }
         self.causes.lock().note(&raised(host), findings);
+        // The named members compare their data themselves, and stop serving keys if they are diverged.
         consistency_status::notify(host, &damaged(host, findings)).await;
     }
 
+    /// Clears the alarms whose cause is gone according to `findings`.
     async fn end_alarms(&self, findings: &Findings) {
         let ended = self.causes.lock().ended(&raised(self.host), findings, &self.host.cluster());
         for id in ended {
@@ -272,6 +280,8 @@ fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
     if planted::is("alarm-trusts-the-leader") {
         return &findings.differing() - &Ids::from([host.id()]);
     }
+    // A difference from a member that is named or removed already is explained, and so does not name
+    // member 0.
     &findings.damaged(&cluster.voters(), &(&raised(host) | &cluster.removed)) - &cluster.removed
 }
 
@@ -352,9 +362,10 @@ pub(crate) async fn initial(host: &impl CorruptionHost) -> Result<(), InitialChe
     let deadline = host.now() + timeout;
     let (responses, is_undecided) = loop {
         let (responses, sums) = tokio::join!(request_hashes(host, hash.revision), compare_sums(host));
-        // This member may be behind, so a peer's higher revision is no difference. The comparison for
-        // compactions has that rule.
+        // This member may be behind, so a peer's higher revision must not count as a difference.
+        // `of_compaction` is used because it compares only the hashes.
         let findings = Findings::of_compaction(host.id(), &hash, &responses).and(sums);
+        // Undecided: another member differs, and no majority agrees with this one.
         let is_undecided = findings.is_undecided(host.id(), &host.cluster().voters());
         // Members that start at the same time cannot respond yet, and may have the same data as this one.
         let may_still_respond =

@@ -11,7 +11,7 @@
 //! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
 //! | a random number | the process | a clone |
 //!
-//! etcd presents no origin. A restored member calls the peers that were restored with it *unconfirmed*, until
+//! etcd presents no origin. For a restored member, the other members of the restore are *unconfirmed* until
 //! they present its origin or a probe shows that they were restored too. It admits a peer without an origin
 //! only if that peer is confirmed, or was added after the restore. A disk that was only rolled back is
 //! admitted, and Raft recovers its entries ([`crate::leadership::lost_entries`]).
@@ -32,8 +32,8 @@
 //! - A clone that starts while the original is down counts as the member. The original is then an old copy.
 //! - An image from when the cluster had one voter serves until a later member connects. To give peers time
 //!   for that, a single voter waits 250 ms after a restart, unless it has the default peer URL. If it has
-//!   started from an image of etcd or an emptied directory, only a quorum of later members stops it, and at
-//!   least two.
+//!   started from an image of etcd or an emptied directory, it stops only when at least two later members
+//!   connect, and they are a quorum of their cluster.
 //! - Members compare the last 29 terms of their logs. Only the corruption checks find an older difference, or
 //!   one under a leader of etcd.
 //! - An etcd directory of an earlier cluster is recognized only by a conflict between the logs, which a much
@@ -119,6 +119,7 @@ impl View<'_> {
 #[derive(Default)]
 pub struct Identity {
     origin: Origin,
+    /// Whether this member's log is known to have begun with an empty cluster.
     began_empty: bool,
     directories: DirectoryIds,
     /// The members that admitted peers list, and whether each has started. A member may have started while
@@ -194,6 +195,7 @@ impl Identity {
                 self.confirm(from, origin);
                 // A member that joins meets its peers before it knows them as members.
                 let has_room = is_member || self.presented.len() < MAX_PRESENTED;
+                // An ID of 0 means that the peer presents none.
                 if directories.sender != 0 && !self.directories.peers.contains_key(&from) && has_room {
                     self.presented.insert(from, directories.sender);
                 }
@@ -223,6 +225,7 @@ impl Identity {
 
     /// Checks the response of the peer `from` to a probe. If the peer has this member's history, records its
     /// member list and its confirmations, and returns true.
+    /// `has_same_hash` is true if the peer has this member's hash at the restored revision.
     pub fn learn(&mut self, view: View<'_>, from: u64, theirs: Probed<'_>, has_same_hash: bool) -> bool {
         if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != IdentityDecision::Admit {
             return false;
@@ -230,10 +233,13 @@ impl Identity {
         // Another member may have responded at this address, so only a response with the restored origin can
         // confirm other peers.
         let Origin { state, unconfirmed, .. } = theirs.origin;
+        // `state` is the digest of the restored state, and None without a restore. A member with client URLs
+        // has started.
         for other in &theirs.cluster_info.members {
             *self.listed.entry(other.id).or_default() |= state.is_some() && !other.client_urls.is_empty();
         }
         match state {
+            // A member that the peer has confirmed is confirmed here too.
             Some(_) => self.origin.unconfirmed.retain(|other| unconfirmed.contains(other)),
             None => _ = self.origin.unconfirmed.remove(&from),
         }

@@ -15,8 +15,8 @@
 //!
 //! When a leader's process dies, its kernel closes the connections. The peer thread sees that within
 //! milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout,
-//! `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. This hint decides when
-//! a member campaigns, never which one wins.
+//! `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. The closed connections
+//! only decide when a member campaigns. Raft's usual rules decide which member wins.
 
 mod fitness;
 pub mod lost_entries;
@@ -56,7 +56,9 @@ pub struct LeaderState {
     elected: Mutex<Option<Duration>>,
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
+    /// See [`LeaderState::is_stalled`].
     stalled: watch::Sender<bool>,
+    /// Set if this member has lost acknowledged entries, and cannot get them again from the leader.
     recovery_failure: watch::Sender<Option<RecoveryFailure>>,
     /// For how long the WAL has waited for its disk.
     pub wal_wait: WalWait,

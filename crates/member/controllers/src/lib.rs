@@ -39,6 +39,19 @@
 //! | incarnation | The ID by which replicas recognize a cluster. A restore, a forced start or a promotion changes it |
 //! | forced start | A start with `--force-new-cluster` |
 //! | repair, successor | A damaged member is removed, and its machine rejoins without data as a new member, the successor |
+//! | hand over | A leader hands over by transferring its leadership. A cluster hands over by letting a promoted replica take its place, and is then *replaced* |
+//! | failover | The promotion of a standby without the consent of its cluster, which may be lost |
+//! | lineage | The replicated record of the incarnation, the fence and any handover (`cluster.lineage`) |
+//! | tenancy | The replicated record of the tenants, the compaction floors and `--keep-history` (`cluster.tenancy`) |
+//! | floor | The revision below which a client's reads fail as compacted, although `--keep-history` still keeps the data |
+//! | time index | A member's stored samples of which revision was current at which time |
+//! | sums | Running checksums of what a member has applied, which members compare |
+//! | diverged | A member is diverged if its data differs from that of a majority of the voters |
+//! | scrub | A slow background check of the checksums in a member's files |
+//! | restore drill | A trial restore of the backups, whose result is only checked |
+//! | phases | The flags that a starting member sets one after the other: `identified`, `checked`, `published` ([`Phases`]) |
+//! | `waits::report` | Records the error or the success of retried work, so that `cairn status` shows what keeps failing |
+//! | aligned tick | A time that is a multiple of an interval. Periodic tasks sleep until one, so that they share a wake-up |
 //! | cluster secret | The shared secret with which members sign their requests |
 //! | planted bug | A deliberate bug behind `planted::is`, which only test builds can enable, to prove that a test detects it |
 //!

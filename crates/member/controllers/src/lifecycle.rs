@@ -42,6 +42,8 @@ pub enum ControllerFailure {
 pub fn resume(host: &impl IdentityHost, is_first_start: bool) {
     corruption::consistency_status::resume(host, &host.shared_identity().at_start);
     let has_rejoined = repair::resume(host);
+    // The initial corruption check is skipped at a first start and if it is disabled, but never for a member
+    // that has rejoined in a repair.
     if !has_rejoined && (is_first_start || !host.settings().initial_corrupt_check) {
         host.phases().checked.set();
     }
@@ -54,6 +56,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
             return fail(failure);
         }
         if !host.phases().checked.is_set() {
+            // A member that has rejoined in a repair must first receive the data that is to be compared.
             repair::catch_up(host).await;
             if let Err(error) = corruption::initial(host).await {
                 tracing::error!(%error, "checkInitialHashKV failed");
@@ -65,7 +68,9 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
         if let Err(failure) = identity::check_caught_up(host).await {
             return fail(failure);
         }
+        // From now on, the time index may sample this member's revision.
         host.note_caught_up();
+        // Stores `--rejoin-token`, and deletes the data of removed members that this directory has kept.
         crate::joining::removed::settle(host).await;
         publish(host).await;
         tokio::join!(
@@ -88,6 +93,8 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
             return fail(failure);
         }
         if matches!(failure, ControllerFailure::Recovery(RecoveryFailure::Diverged)) {
+            // The leader's log conflicts with this member's, so this data may exist nowhere else. No repair
+            // may discard it.
             repair::keep_only_copy(host);
         }
         repair::record_members(host).await;
@@ -138,6 +145,7 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     if cluster.tenancy.keep_history() < host.settings().keep_history {
         // The retention is set before clients are served. Otherwise a client's first compaction could delete
         // history that is to be kept.
+        // `attempt` catches a panic, which must not prevent the start.
         let _ = host.attempt("expiry of kept history", pin!(kept_history::follow_flags(host))).await;
     }
     tracing::info!(
@@ -176,6 +184,7 @@ async fn publish_peer_urls(host: &impl MembershipHost) {
     let urls = &settings.peer_urls;
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()).filter(|_| cluster.members.len() == 1) else { return };
+    // Whether `--join` lists one of the URLs of this start.
     let is_named = urls.iter().any(|url| settings.join.contains(url));
     let is_outdated = own.peer_urls == [DEFAULT_URL] || is_named;
     if !settings.auto_replace || !is_outdated || own.peer_urls == *urls {

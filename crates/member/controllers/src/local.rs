@@ -46,8 +46,8 @@ pub trait LocalMember: Clock {
     /// Updates the metrics.
     fn measure(&self, measurement: Measurement<'_>);
 
-    /// Runs work without which the member can serve. A server catches its panic, and returns the delay before
-    /// the next attempt.
+    /// Runs work without which the member can serve. The implementation in `server` catches a panic of the
+    /// work, and returns the delay before the next attempt as the error.
     fn attempt(
         &self,
         _controller: &'static str,

@@ -8,9 +8,10 @@
 //!
 //! The member list is replicated state, in the same record as raft's configuration, changed by the same
 //! entries one at a time. The two are compared after every change and at every start. `--max-learners` is
-//! checked by the member that is asked and by the leader, not where the entry is applied, or members with
-//! other flags would diverge. A repair may exceed it by one. Beside etcd, which does check it there, etcd's
-//! members decide ([`apply::UndecidedConfChanges`]).
+//! checked by the member that gets the request, and by the leader. It is not checked when the entry is
+//! applied, since members with different flags would then diverge. A repair may exceed it by one. etcd does
+//! check the limit when it applies the entry, so in a cluster with etcd members, Cairn's members adopt their
+//! result ([`apply::UndecidedConfChanges`]).
 
 pub mod downgrade;
 pub mod ids;
@@ -213,7 +214,8 @@ fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError>
         return Err(ChangeError::NotEnoughStarted);
     }
     let voters = cluster.voters();
-    // A member that is down does not count for the running quorum.
+    // Removing a member that is down costs no running vote. Otherwise the healthy voters without the removed
+    // one must be a quorum of the smaller cluster.
     if uptime(host, id).is_some()
         && count_healthy(host, &voters) < 1 + majority(voters.len().saturating_sub(1))
     {
@@ -229,6 +231,7 @@ pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
     let is_member = host.cluster().members.contains_key(&id);
     match kind {
         ChangeKind::AddNode if !is_member => check_addition(host, false).is_ok(),
+        // Only a removal for a repair has a context.
         ChangeKind::RemoveNode if is_member && change.context.is_empty() => check_removal(host, id).is_ok(),
         _ => true,
     }
@@ -345,6 +348,7 @@ fn check_caught_up(host: &impl MembershipHost, id: u64) -> Result<(), ChangeErro
     };
     // A member that is down must not become a voter, even with a complete log.
     let is_active = peer.active || host.connected_for(id).is_some();
+    // `stable` is the last index that is on the leader's disk.
     if !is_active || !has_caught_up(peer.matched.0, status.stable.0) {
         tracing::error!(
             "learner-match" = peer.matched.0,
@@ -361,6 +365,7 @@ fn check_caught_up(host: &impl MembershipHost, id: u64) -> Result<(), ChangeErro
 /// Transfers the leadership for the operator. The new leader stays even if another member is faster.
 pub async fn move_leader(host: &impl MembershipHost, to: u64) -> Result<(), Error> {
     transfer(host, to).await?;
+    // Unlimited patience tells the new leader never to transfer the leadership for lower latency.
     placement::appoint(host, to, Patience::UNLIMITED, 0).await;
     Ok(())
 }

@@ -15,7 +15,9 @@ pub struct Phases {
     pub stopping: Latch,
     /// The member was removed from the cluster, and must stop.
     pub removed: Latch,
+    /// The work that keeps failing, for `cairn status`.
     pub(crate) waits: crate::waits::Waits,
+    /// The result of comparing this member's data with the other members'.
     pub(crate) comparisons: crate::corruption::consistency_status::Comparisons,
 }
 

@@ -40,6 +40,7 @@ pub fn apply_all(backend: &Backend, machine: &mut Machine, entries: &[Entry]) ->
     Ok(())
 }
 
+/// Makes all sealed changes durable. The state machine *seals* a batch of changes to mark it as complete.
 fn flush(backend: &Backend) -> Result<(), StartupError> {
     backend.flush_all().map(drop).map_err(|error| StartupError::Machine(error.into()))
 }
@@ -64,6 +65,7 @@ pub fn keep(
     let before = stored.log.hard_state;
     let state = HardState {
         term: before.term.max(last.term),
+        // A vote holds only for its term.
         vote: before.vote.filter(|_| before.term >= last.term),
         commit: before.commit.max(committed),
     };

@@ -19,8 +19,8 @@
 //!
 //! A repair relies on the other members having the data that this member discards. If they have another
 //! history, such as a majority that was emptied, they may lack it. A member with data then exits, and the
-//! operator decides ([`keep_only_copy`]). A member that cannot start does not learn of the other history, so
-//! the leader refuses its repair.
+//! operator decides ([`keep_only_copy`]). A member that cannot start cannot detect the other history itself,
+//! so the leader checks for that case too, and refuses the repair.
 //!
 //! The alarm `CORRUPT` stops the writes of all clients, so the leader raises none for a member whose repair
 //! is under way (`is_expected`).
@@ -138,6 +138,7 @@ pub struct Repairs {
     noted: Notify,
     /// On the leader: the time since which each member's data has been known to differ.
     suspects: Mutex<BTreeMap<u64, Duration>>,
+    /// See [`Repairs::other_member_list`].
     other_member_list: Mutex<Option<String>>,
 }
 
@@ -302,6 +303,8 @@ pub(crate) async fn monitor(host: &impl RepairHost) -> String {
 async fn wait_for_damage(host: &impl RepairHost) -> String {
     loop {
         let is_ready = host.phases().published.is_set();
+        // The member list may be incomplete before the member is ready. It is then stored only if the record
+        // is missing, or is another member's.
         if is_ready || host.repairs().record.lock().member != host.id() {
             record_members(host).await;
         }
@@ -320,13 +323,13 @@ async fn wait_for_damage(host: &impl RepairHost) -> String {
 /// Asks the leader for the repair until the cluster has removed this member.
 async fn request_until_removed(host: &impl RepairHost, damage: &str) {
     let mut logged = String::new();
-    let mut may_hand_over = host.now();
+    let mut next_hand_over_at = host.now();
     let mut backoff = Backoff::new(RETRY, REPAIR_TIMEOUT);
     loop {
         // The transfer backs off, because `--preferred-leaders` may return the leadership to this member
         // again and again.
-        if may_hand_over <= host.now() && leader::hand_over(host).await {
-            may_hand_over = host.now() + backoff.next_delay();
+        if next_hand_over_at <= host.now() && leader::hand_over(host).await {
+            next_hand_over_at = host.now() + backoff.next_delay();
         }
         record_members(host).await;
         let text = damage.to_owned();
@@ -337,6 +340,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
             true => Err(RepairBlocker::ForcedNewCluster),
             false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_replaceable()),
         });
+        // A local reason why the repair cannot begin. The request then only makes the leader raise the alarm
+        // `REPAIR_BLOCKED`.
         let obstacle = recorded.await.err();
         let grace = if obstacle.is_some() { Duration::ZERO } else { ALARM_AFTER };
         host.repairs().blocked_at.get_or_init(|| host.now() + grace);
@@ -370,12 +375,15 @@ pub(crate) async fn record_members(host: &impl RepairHost) {
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()) else { return };
     let before = host.repairs().record.lock().clone();
+    // A lone member without the flag needs no record, unless it has one already.
     if cluster.members.len() == 1 && before.member == 0 && !host.settings().auto_repair {
         return;
     }
+    // A voter that is being repaired still counts among the voters.
     let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let record = RepairRecord {
         voters: cluster.voters().len() + usize::from(returning.is_some()),
+        // True if a repair would be refused because this member has no credential.
         closed: crate::calls::lacks_credential(host),
         last: before.last.clone(),
         ..record::of_member(host.engine().cluster_id(), own, cluster.members.values())
@@ -431,6 +439,7 @@ async fn finish(host: &impl RepairHost) {
     let record = host.repairs().record.lock().clone();
     let Some(last) = record.in_stage(Stage::Joining).cloned() else { return };
     host.phases().published.wait().await;
+    // A member that was a voter waits for its promotion.
     while is_learner(&host.cluster(), host.id()) && record.is_owed_vote(host.cluster().voters().len()) {
         host.sleep(RETRY).await;
     }

@@ -23,8 +23,8 @@ const STORE_STEP: usize = 256 << 10;
 /// The time in which a large store is read once.
 const STORE_TIME: Duration = Duration::from_secs(4 * 3600);
 
-/// The longest delay for which a step reads more to catch up. A step pins a database commit, and a stopping
-/// member waits for it.
+/// A late step reads more to catch up, but for no more than this delay. A step must stay short, since it
+/// keeps a read transaction open, and a stopping member waits for the step.
 const MAX_DELAY: Duration = Duration::from_secs(8);
 
 /// A step reads this many times more bytes of the WAL than of the store, since the WAL is read sequentially.
@@ -110,7 +110,7 @@ impl Scrubber {
     /// Checks the next part if that is due, and reports damage. Returns the time until the next call.
     pub fn step(&mut self, host: &impl ScrubHost) -> Duration {
         let pause = PAUSE.min(self.interval);
-        let mut checked = self.check_names(host);
+        let mut checked = self.check_files_exist(host);
         if self.rest.is_zero() {
             self.steps = self.steps.saturating_add(1);
             let from = self.next.take();
@@ -122,6 +122,7 @@ impl Scrubber {
             let bytes = step_bytes(host.engine().backend().file().disk_bytes(), elapsed);
             checked = checked.and_then(|()| self.check_part(host, from, bytes)).map(|more| self.next = more);
             if self.next.is_none() {
+                // The nominal duration of the pass that has just ended.
                 let pass = pause * std::mem::take(&mut self.steps);
                 let until_due = (self.pass_began + MAX_CYCLE).saturating_sub(now);
                 self.rest = (pass * REST_FACTOR).min(until_due).max(self.interval);
@@ -151,7 +152,7 @@ impl Scrubber {
 
     /// Runs a whole pass without pauses, and reports nothing.
     pub fn check_all(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
-        self.check_names(host)?;
+        self.check_files_exist(host)?;
         let mut next = self.check_part(host, None, STORE_STEP)?;
         while next.is_some() {
             next = self.check_part(host, next, STORE_STEP)?;
@@ -159,7 +160,8 @@ impl Scrubber {
         Ok(())
     }
 
-    fn check_names(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
+    /// Checks that the open database and WAL files still exist under their names, and were not truncated.
+    fn check_files_exist(&self, host: &impl ScrubHost) -> Result<(), ScrubError> {
         host.engine().backend().file().check_name()?;
         Ok(self.log.check_files()?)
     }

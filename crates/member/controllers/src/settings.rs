@@ -19,7 +19,7 @@ pub enum AutoCompaction {
 }
 
 /// The part of a member's settings that controllers read. Each field has the name and the default of its
-/// flag. Fields with `serde(skip)` have no flag of their own form, and the binary sets them.
+/// flag. Fields with `serde(skip)` cannot be parsed directly from one flag, so the binary computes them.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct ControllerSettings {
@@ -41,8 +41,8 @@ pub struct ControllerSettings {
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
-    /// `--force-new-cluster-drop-writes`: do so without the newer writes that backups, members or replicas
-    /// have.
+    /// `--force-new-cluster-drop-writes`: force a new cluster even without the newer writes that backups,
+    /// members or replicas have.
     pub force_new_cluster_drop_writes: bool,
     /// `--force-new-cluster` is given, but is left over from an earlier start and has been cleared.
     #[serde(skip)]
@@ -151,8 +151,8 @@ pub struct ControllerSettings {
 }
 
 impl ControllerSettings {
-    /// Whether `--force-new-cluster` is given. It prevents a repair even if it is ignored, since the repair
-    /// restarts the process.
+    /// Whether `--force-new-cluster` is given. The flag prevents a repair even if this start ignores it: a
+    /// repair restarts the process, and the flag could then take effect.
     pub fn has_force_flag(&self) -> bool {
         self.force_new_cluster || self.is_force_ignored
     }

@@ -16,8 +16,8 @@
 //! finished at the next start. Readers continue in the old state until the rename, and watchers continue from
 //! their own next revision.
 //!
-//! Between members that know [`Format::Pairs`], the first step is left out: the redb file is written as the
-//! data arrive.
+//! Between members that know [`Format::Pairs`], Cairn's own format of keys and values, the first step is left
+//! out: the redb file is written as the data arrive.
 //!
 //! The host provides the threads, the files and the transfer.
 
@@ -128,6 +128,7 @@ impl Snapshots {
         self.outgoing.lock().ended(to, arrived, host.now());
         report(host, to, arrived);
         if arrived {
+            // The store records that a receiver has accepted a snapshot of it.
             host.engine().backend().confirm_snapshot();
             append_no_op(host);
         }
@@ -158,6 +159,7 @@ impl Snapshots {
             })?;
             self.accepted.lock().entry(index).or_insert(Some(prepared));
         }
+        // `receive` returns the number of messages that did not fit into Raft's inbox.
         if host.engine().inbox().receive(&mut vec![message]) > 0 {
             return Err(SnapshotError::InboxFull);
         }
@@ -182,6 +184,7 @@ impl Snapshots {
         let prepared = prepared.ok_or_else(|| {
             Failure::Backend(backend::Error::Storage(format!("there is no received snapshot at {index}")))
         })?;
+        // No step of a compaction may run while the store is replaced.
         let _no_compaction = compaction.exclude();
         let installed = machine.install(prepared)?;
         assert_eq!(machine.applied().0, index, "an installed state has the index of its snapshot");
@@ -210,6 +213,7 @@ fn snapshot_in(message: &Message) -> &Snapshot {
     snapshot
 }
 
+/// Reports to Raft whether the snapshot for `to` has arrived.
 fn report(host: &impl Host, to: NodeId, arrived: bool) {
     host.engine().inbox().call(move |raft| raft.report_snapshot(to, arrived));
 }
@@ -221,6 +225,7 @@ fn take_state(
     pause: impl Fn() -> bool,
 ) -> Result<(Snapshot, OutgoingState), SnapshotError> {
     let view = snapshot::take(host.engine().backend())?;
+    // A first pass over the view computes the size of the database that will be sent.
     let layout = view.measure(format).map_err(Failure::Backend)?;
     let snapshot = Snapshot { meta: view.meta().clone(), data: view.members()?.into() };
     while host.engine().inbox().applied_index() < snapshot.meta.index {

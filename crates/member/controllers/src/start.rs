@@ -213,6 +213,8 @@ impl Directory {
 
 /// Whether backups with data would keep a machine with these flags from bootstrapping a cluster.
 fn must_check_backups(flags: Flags<'_>) -> bool {
+    // The common rules for recoveries decide. With `--backup-url`, the backups may hold a state that an empty
+    // cluster would drop.
     let facts = RecoveryFacts {
         recovery_kind: RecoveryKind::EmptyStart,
         surviving: if flags.has_backup_url { Surviving::State } else { Surviving::Nothing },
@@ -229,14 +231,21 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, result: Option<&StepRe
     use Mismatch::{EtcdsDirectory, LostDatabase, LostWal, MembersDirectory, ReplicasDirectory, UnfinishedRestore};
     use Role::{Diverged, Fetched, Following, Member, Promoted, Promoting};
     use Step::Refuse;
+    // A *source* is a URL in `--replica-of`: a member or replica from which a replica copies.
     let has_new_source = directory.has_new_source(flags);
     let has_moved = matches!(result, Some(StepResult::Moved(_)));
     let has_sources = directory.was_member || !flags.replica_of.is_empty();
+    // Whether the machine is to become or stay a member through `--join`.
     let joins = flags.has_join && !directory.was_member && !has_new_source && !has_moved;
+    // Whether the flags make sense only for a member, and not for a replica.
     let is_for_members = flags.force_new_cluster || !(has_sources || joins);
     let restores = flags.restore_if_empty && (!flags.is_after_first || planted::is("every-founder-restores"));
-    let succeeds = directory.predecessor.is_some() && joins && !flags.force_new_cluster;
+    // Whether the machine may join again as the successor of its removed member.
+    let is_successor = directory.predecessor.is_some() && joins && !flags.force_new_cluster;
     let forces = (flags.force_new_cluster || directory.must_raise) && result != Some(&StepResult::Forced);
+    // `Fetched`, `Following` and `Diverged` are the roles of a replica: it has only its first snapshot, it
+    // follows its source, or it must fetch a new snapshot. `Promoting` and `Promoted` are those during and
+    // after its promotion.
     match (directory.role, directory.data, result) {
         (_, _, None) if directory.is_repairing                   => Step::Repair,
         (Promoting, ..)                                          => Step::Promote,
@@ -260,9 +269,9 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, result: Option<&StepRe
         (Following, _, Some(StepResult::Admitted))                   => Step::JoinWithData,
         (Following, _, Some(StepResult::NoCluster))                  => Refuse(ReplicasDirectory),
         (Following, ..)                                          => Step::SearchWithData,
-        (Member, Data::Complete, None) if succeeds               => Step::SearchAsSuccessor,
+        (Member, Data::Complete, None) if is_successor               => Step::SearchAsSuccessor,
         (Member, Data::Complete, Some(StepResult::Admitted))
-            if succeeds                                          => Step::SetAside,
+            if is_successor                                          => Step::SetAside,
         (_, Data::Complete, None)
             if flags.force_new_cluster && directory.was_forced   => Step::CheckForceFlag,
         (_, Data::Complete, _) if forces                         => Step::Force,

@@ -152,12 +152,15 @@ pub fn recover<D: DataDirectory>(
     let metadata = Metadata::decode(log.metadata.as_slice()).map_err(StartupError::Metadata)?;
     let id = metadata.node_id();
     let cluster_id = metadata.cluster_id();
+    // The database records the last request that it has applied. The WAL belongs to it if it has the same
+    // request.
     let position = backend.log_position().map_err(|error| StartupError::Machine(error.into()))?;
     match LogMatch::of(position, log.last_request.as_ref()) {
         LogMatch::Same => {}
         LogMatch::Unknown => directory.check_wal(&log.metadata)?,
         LogMatch::Different => return Err(StartupError::OtherHistory.into()),
     }
+    // `install` is a received snapshot that the WAL records, and that the database may still lack.
     directory.finish_install(backend, log.install.as_ref())?;
     let log_start = (Index(backend.consistent().index), Term(backend.consistent().term));
     let (machine, shared) = open_machine(backend, options).map_err(StartupError::Machine)?;
@@ -224,6 +227,8 @@ pub fn restore_node(
     let Recovered { hard_state, entries, history, .. } = recovered;
     let restored = Restored { hard_state, snapshot, entries, applied: machine.applied().0 };
     let mut node = Node::new(config, restored).map_err(StartupError::Raft)?;
+    // `history` describes the last terms of the log. Members compare it, to detect logs of different clusters
+    // with the same IDs.
     node.compare_logs(history);
     node.use_quorum_shortcuts(settings.quorum_shortcuts);
     node.set_request_timeout(settings.request_timeout(), settings.heartbeat);

@@ -62,6 +62,7 @@ impl Waits {
     /// and is to be logged.
     fn note(&self, work: Work, error: Option<String>, term: u64, now: Duration) -> Option<String> {
         let mut waits = self.0.lock();
+        // Forgets the failures of earlier terms, and those of this work if it has just succeeded.
         waits.retain(|known, wait| wait.term == term && (*known != work || error.is_some()));
         let error = error?;
         let wait = waits.entry(work).or_insert(Wait { term, since: now, reason: None });

@@ -50,6 +50,7 @@ impl Config {
     /// # Errors
     /// A port cannot be bound.
     pub fn local(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
+        // Port 0 lets the system choose a free port. The two flags leave address and port reuse off.
         let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
         let urls =
             |socket: &TcpListener| socket.local_addr().map(|address| vec![format!("http://{address}")]);
@@ -57,6 +58,7 @@ impl Config {
         let peer = bind()?;
         let defaults = MemberConfig::new(data_dir.into());
         let member = MemberConfig {
+            // `duties` has the member's name, its URLs and its settings for membership.
             duties: ControllerSettings {
                 client_urls: urls(&client)?,
                 peer_urls: urls(&peer)?,
@@ -143,6 +145,7 @@ pub fn start_with<T>(
     });
     let closed = ports.clone();
     server.send_clients_away_with(move || closed.close());
+    // The callback's result is returned to the caller together with the handle.
     let prepared = before_serving();
     let served = server.serve(move |shard| -> Serving {
         let ports = ports.clone();
@@ -273,6 +276,7 @@ impl Handle {
         self.server = None;
     }
 
+    /// Stops the member if it still runs. The result can wait until the database is closed.
     fn shut_down(&mut self) -> Option<server::Closing> {
         let server = self.server.take()?;
         if self.failures.get_mut().first_so_far().is_some() {
@@ -298,6 +302,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
         }
     }
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    // `unconstrained` turns off Tokio's cooperative budget, which could not be refilled while this thread
+    // blocks.
     let mut future = pin!(tokio::task::coop::unconstrained(future));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {

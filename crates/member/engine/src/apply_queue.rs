@@ -3,6 +3,7 @@
 //! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few
 //! puts or updates committed applies them itself, which saves their clients two thread switches. Jobs that
 //! may take long or must wait for room are left to the thread "apply".
+//! A job that any thread may apply is called *quick*.
 
 use std::collections::VecDeque;
 
@@ -44,7 +45,7 @@ pub struct ApplyQueue {
 struct Waiting {
     jobs: VecDeque<ApplyJob>,
     /// True if the thread "apply" was woken since the last [`ApplyQueue::take_call`].
-    called: bool,
+    was_woken: bool,
     closed: bool,
     /// The reason why another thread failed to apply a job.
     failure: Option<ApplyError>,
@@ -59,7 +60,8 @@ impl ApplyQueue {
         }
     }
 
-    /// Adds a job without waking any thread: [`crate::drive`] checks for jobs before it returns.
+    /// Adds a job without waking any thread. The caller runs within [`crate::drive`], or calls it next, and
+    /// that function checks for jobs before it returns.
     pub(crate) fn push(&self, job: ApplyJob) {
         let jobs = &mut self.waiting.lock().jobs;
         // Planted: snapshot-overtakes.
@@ -72,9 +74,9 @@ impl ApplyQueue {
     /// True if any thread may apply the next job. Wakes the thread "apply" for one that may take long.
     fn is_next_quick(&self, backend: &Backend) -> bool {
         let mut waiting = self.waiting.lock();
-        let is_quick = quick(&waiting.jobs).is_some() && backend.has_room();
+        let is_quick = next_quick_position(&waiting.jobs).is_some() && backend.has_room();
         if !is_quick && !waiting.jobs.is_empty() {
-            waiting.called = true;
+            waiting.was_woken = true;
             self.arrived.notify_one();
         }
         is_quick
@@ -84,14 +86,14 @@ impl ApplyQueue {
     /// thread may have applied a job meanwhile.
     fn take_quick(&self, backend: &Backend) -> Option<ApplyJob> {
         let jobs = &mut self.waiting.lock().jobs;
-        let place = quick(jobs).filter(|_| backend.has_room())?;
+        let place = next_quick_position(jobs).filter(|_| backend.has_room())?;
         jobs.remove(place)
     }
 
     /// Makes the thread "apply" stop the member with this error.
     pub(crate) fn fail(&self, failure: ApplyError) {
         let mut waiting = self.waiting.lock();
-        (waiting.failure, waiting.called) = (Some(failure), true);
+        (waiting.failure, waiting.was_woken) = (Some(failure), true);
         self.arrived.notify_one();
     }
 
@@ -101,9 +103,10 @@ impl ApplyQueue {
         self.arrived.notify_all();
     }
 
-    /// For a simulator, whose thread "apply" does not wait: true if it was woken since the last call.
+    /// Returns and clears the flag that the thread "apply" was woken. A simulator polls this flag, since its
+    /// threads do not wait on the condition variable.
     pub fn take_call(&self) -> bool {
-        std::mem::take(&mut self.waiting.lock().called)
+        std::mem::take(&mut self.waiting.lock().was_woken)
     }
 }
 
@@ -189,15 +192,16 @@ pub(crate) fn apply_quick<H: Host>(host: &H) -> bool {
 /// Applies a job. If this fails or panics, the worker is dropped, so that no thread applies anything to a
 /// half-changed state.
 fn apply_job<H: Host>(host: &H, worker: &mut Option<Box<ApplyWorker>>, job: ApplyJob) -> Result<(), Failure> {
-    let Some(mut own) = worker.take() else { return Ok(()) };
+    let Some(mut taken_worker) = worker.take() else { return Ok(()) };
     match job {
         ApplyJob::Committed(entries) => {
+            // `settings.run` is the maximum number of entries in a run.
             let mut runs = entries.chunks(host.engine().settings.run);
-            runs.try_for_each(|run| own.apply(host, run))?;
+            runs.try_for_each(|run| taken_worker.apply(host, run))?;
         }
-        ApplyJob::Install(snapshot) => own.install(host, &snapshot)?,
+        ApplyJob::Install(snapshot) => taken_worker.install(host, &snapshot)?,
     }
-    *worker = Some(own);
+    *worker = Some(taken_worker);
     Ok(())
 }
 
@@ -213,7 +217,7 @@ impl Drop for FailOnPanic<'_> {
 }
 
 /// The position of the next job that any thread may apply.
-fn quick(jobs: &VecDeque<ApplyJob>) -> Option<usize> {
+fn next_quick_position(jobs: &VecDeque<ApplyJob>) -> Option<usize> {
     // Planted: put-overtakes.
     if planted::is("put-overtakes") {
         return jobs.iter().position(is_quick);
@@ -222,6 +226,7 @@ fn quick(jobs: &VecDeque<ApplyJob>) -> Option<usize> {
 }
 
 /// True if applying the job needs only microseconds, however large the state is.
+/// A simple write is a plain put, or Kubernetes' update of one key.
 fn is_quick(job: &ApplyJob) -> bool {
     let ApplyJob::Committed(entries) = job else { return false };
     let is_put =

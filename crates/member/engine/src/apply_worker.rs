@@ -28,37 +28,41 @@ const RUN_BYTES: usize = 8 << 20;
 /// The only writer of the replicated state, and the results of the present run.
 pub(crate) struct ApplyWorker {
     machine: Machine,
-    doubts: UndecidedConfChanges,
+    /// Tracks additions of learners whose outcome the log does not show: an etcd member may have refused one
+    /// because of its own limit on learners.
+    undecided_changes: UndecidedConfChanges,
     /// The results of the present run, by shard.
     results: Vec<Vec<(RequestId, ProposalResult)>>,
+    /// The watch events of the present run.
     events: mvcc::Events,
     /// The [weight](crate::mailbox::weight) of `events`.
     event_bytes: usize,
+    /// The configuration changes of the present run, to be reported to Raft.
     conf_changes: Vec<ConfChangeV2>,
     /// The results of writes that exceeded the quota. They are held until the NOSPACE alarm is active, so
     /// that a client which gets such a result also finds the alarm (etcd does the same).
     over_quota: Vec<(RequestId, ProposalResult)>,
     /// Whether the present run contains a compaction.
-    compacts: bool,
+    has_compaction: bool,
     /// Whether etcd's members were queried to decide an entry of the present run.
     has_queried_etcd: bool,
     /// Set to the term if the present run contains the first entry of a leader.
-    begins: Option<Term>,
+    begun_term: Option<Term>,
 }
 
 impl ApplyWorker {
     pub(crate) fn new(machine: Machine, shards: usize) -> ApplyWorker {
         ApplyWorker {
             machine,
-            doubts: UndecidedConfChanges::default(),
+            undecided_changes: UndecidedConfChanges::default(),
             results: (0..shards).map(|_| Vec::new()).collect(),
             events: mvcc::Events::default(),
             event_bytes: 0,
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
-            compacts: false,
+            has_compaction: false,
             has_queried_etcd: false,
-            begins: None,
+            begun_term: None,
         }
     }
 
@@ -75,6 +79,7 @@ impl ApplyWorker {
             engine.mailboxes.iter().for_each(|mailbox| mailbox.post_skip(installed.revision));
         }
         engine.release_reads(index);
+        // Starts the countdown after which requests that were sent to a previous leader are failed.
         lost_leader::term_begun(engine, snapshot.meta.term);
         drive(host);
         Ok(())
@@ -121,11 +126,12 @@ impl ApplyWorker {
         engine.status.set_applied(last.0);
         host.pause(Pause::Step);
         engine.release_reads(last);
+        // Reports the applied index to Raft, and runs Raft if it has been waiting for this report.
         if engine.inbox.applied(last, &mut self.conf_changes) {
             drive(host);
         }
         self.send_results(host);
-        if let Some(term) = self.begins.take() {
+        if let Some(term) = self.begun_term.take() {
             lost_leader::term_begun(engine, term);
         }
         Ok(count)
@@ -157,16 +163,19 @@ impl ApplyWorker {
         if entry.kind == EntryKind::Normal && entry.data.is_empty() {
             // The first entry of a new leader.
             leases::term_begun(host, entry.term);
-            self.begins = Some(entry.term);
+            self.begun_term = Some(entry.term);
         }
-        self.compacts |= matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Compaction(_)));
+        self.has_compaction |=
+            matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Compaction(_)));
         if let Some((_, mut events)) = applied.events {
             self.event_bytes += crate::mailbox::weight(&events);
             self.events.append(&mut events);
         }
         self.conf_changes.extend(applied.conf_change.map(ConfChangeV2::from));
         let id = RequestId(applied.id);
-        // A replay must not collect long responses: their clients were connected to the earlier process.
+        // A long response is one whose records are read only while it is sent. It is kept only if this
+        // process made the request. Otherwise a replay of the log would collect such responses for the
+        // clients of an earlier process.
         let is_long = matches!(&applied.outcome, Ok(reply) if matches!(reply.body, Body::Long(_)));
         if is_long && !engine.mailboxes.get(id.shard()).is_some_and(|mailbox| mailbox.expects(id)) {
             return Ok(());
@@ -180,8 +189,8 @@ impl ApplyWorker {
         Ok(())
     }
 
-    /// Applies a change of the members as etcd's members have. Returns the corrected entry too, if there is
-    /// one.
+    /// Applies a membership change with the same outcome that it has on etcd's members. If that requires a
+    /// corrected entry, as when etcd has refused a learner, the corrected entry is applied and returned too.
     fn apply_change<H: Host>(
         &mut self,
         host: &H,
@@ -194,7 +203,9 @@ impl ApplyWorker {
             self.has_queried_etcd |= evidence != Evidence::NO_ETCD;
             evidence
         };
-        let Some(correction) = self.doubts.correct(cluster, entry, host.allows_learners(), query_etcd) else {
+        let Some(correction) =
+            self.undecided_changes.correct(cluster, entry, host.allows_learners(), query_etcd)
+        else {
             return Ok((None, self.machine.apply(entry, now)?));
         };
         let is_refusal = matches!(correction, Correction::Refusal(_));
@@ -219,17 +230,17 @@ impl ApplyWorker {
 
     /// Makes the changes readable.
     fn seal<H: Host>(&mut self, host: &H) {
-        let compacts = std::mem::take(&mut self.compacts);
-        if compacts {
+        let has_compaction = std::mem::take(&mut self.has_compaction);
+        if has_compaction {
             failpoints::hit("compactBeforeCommitScheduledCompact");
         }
         failpoints::hit("beforeWritebackBuf");
         self.machine.seal();
         failpoints::hit("afterWritebackBuf");
-        if compacts {
+        if has_compaction {
             failpoints::hit("compactAfterCommitScheduledCompact");
-            // Every member starts at once, since the leader will request the hash of the history before the
-            // compaction.
+            // Every member starts its compaction at once. That also computes the hash of the compacted
+            // history, which the leader will request to compare the members.
             host.compaction_applied();
         }
     }

@@ -42,18 +42,20 @@ pub fn set_leadership<H: Host>(host: &H, now: Leadership) {
     let engine = host.engine();
     let before = engine.status.leadership();
     engine.status.set_leadership(now);
+    // If a leader was lost, record that, so that the requests which were sent to it can be failed later.
     lost_leader::follow(host, before, now);
     if before.leads && (!now.leads || before.term != now.term) {
-        // Another member is the primary for leases now.
+        // This member's term as leader is over, so its lessor no longer decides when leases expire.
         engine.shared.lessor.lock().demote();
     }
-    let is_another = now.leader != 0 && before.leader != now.leader;
-    if is_another {
+    let has_new_leader = now.leader != 0 && before.leader != now.leader;
+    if has_new_leader {
         *engine.leader_changed.lock() = Some(host.now());
     }
     host.leadership_changed(before, now);
-    if is_another {
-        // The previous leader may never respond to the requests that it was sent.
+    if has_new_leader {
+        // The shards repeat their read rounds, since the previous leader may never respond to them, and
+        // propose the requests that have waited for a leader.
         engine.mailboxes.iter().for_each(Mailbox::post_leader);
     }
 }

@@ -118,6 +118,8 @@ pub fn query_raft<H: Host, T>(host: &H, query: impl FnOnce(&Raft) -> T) -> Optio
 /// Passes all waiting inputs to Raft, and handles every `Ready` that results.
 fn run_raft<H: Host>(host: &H, node: &mut Node) {
     let engine = host.engine();
+    // A member that has lost log entries is in *recovery*, and does not vote until it has them again. The
+    // host must record each change of that state.
     let before = node.raft().recovery();
     let mut inputs = engine.inbox.take();
     recheck_changes(host, node, &mut inputs);
@@ -126,18 +128,22 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     if recovery != before {
         host.recovery_changed(recovery);
     }
+    // Publish for other threads: whether this member may vote, whether it is the only voter, and for how many
+    // ticks applying has made no progress.
     engine.status.set_voting(node.raft());
     engine.status.set_alone(node.votes_alone());
     engine.status.set_apply_stall(node.apply_stall);
     loop {
         let ready = node.ready();
-        // This must be published before any other thread or member can learn of a commit, or of another
-        // voter.
+        // The only voter serves reads at its local read index, without a read round. That index must be
+        // published before a commit or a new voter in this `Ready` becomes visible, or a read could be stale.
         engine.status.set_local_read_index(node.raft());
         let Some(ready) = ready else { break };
         host.observe_ready(&ready);
         handle_ready(host, node.raft(), ready);
     }
+    // The node withholds an acknowledgement while applying is far behind. Raft must then run again as soon as
+    // more entries are applied, to send it.
     if node.withheld.is_some() {
         engine.inbox.await_applied();
     }
@@ -155,6 +161,7 @@ fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     for refused in inputs.proposals.extract_if(.., |own| loses_quorum(own.kind, &own.data)) {
         dropped(host.engine(), RequestId(refused.id), DropReason::ConfChangeInvalid);
     }
+    // The members have just changed, so the proposals that the node holds for other members are checked too.
     if inputs.applied.iter().any(|(changes, _)| !changes.is_empty()) {
         node.drop_held(|entry| loses_quorum(entry.kind, &entry.data));
     }

@@ -40,14 +40,16 @@ pub struct Engine {
     pub(crate) log_reads: Queue<LogRead>,
     pub(crate) apply_queue: ApplyQueue,
     pub(crate) mailboxes: Vec<Mailbox>,
-    /// Read rounds that a quorum has confirmed, with their read indexes. They end once those are applied.
+    /// Read rounds that a quorum has confirmed, each with its read index. A round ends once its index is
+    /// applied.
     waiting_reads: Mutex<Vec<(Index, ReadId)>>,
-    /// The term in which this member is the primary for leases.
+    /// The term in which this member, as the leader, decides when leases expire.
     primary_term: AtomicU64,
     /// The time at which this member last learned of another leader.
     pub(crate) leader_changed: Mutex<Option<Duration>>,
     /// The last leader that was lost, until the requests that were sent to it have been failed.
     pub(crate) lost_leader: Mutex<Option<LostLeader>>,
+    /// The election timeout in ticks.
     pub(crate) election_ticks: u64,
 }
 
@@ -80,8 +82,8 @@ pub struct Settings {
     /// The bytes of events that may wait for a busy shard. Beyond this, the shard reads them from history
     /// instead.
     pub mailbox_bytes: usize,
-    /// The bytes of proposals that may wait for raft before new ones are refused. Messages may have half as
-    /// many.
+    /// The bytes of proposals that may wait for Raft before new ones are refused. Waiting messages from other
+    /// members are limited to half as many bytes.
     pub inbox_bytes: usize,
     /// The most lease checkpoints in one entry, when a leader checkpoints all leases at once. The default
     /// makes an entry of about 150 kB, which is applied in a few milliseconds.
@@ -172,13 +174,15 @@ impl Engine {
         &self.status
     }
 
-    /// Publishes the waits that the host has measured. Call it before each [`crate::tick`].
+    /// Publishes for how long this member has been waiting for its disks, threads and peers, as measured by
+    /// the host. Call it before each [`crate::tick`].
     pub fn set_waits(&self, waits: Waits) {
         *self.status.waits.lock() = waits;
         self.inbox.set_waits(waits);
     }
 
-    /// The consequences of these waits for this member.
+    /// How this member must react to having been blocked for these times, such as by declining the
+    /// leadership.
     pub fn consequences(&self, waits: Waits) -> Stall {
         waits.consequences(self.election_ticks, self.status.is_leader(), self.status.is_alone())
     }
@@ -237,6 +241,7 @@ impl Engine {
 
     /// Ends a read round at once.
     pub fn post_read(&self, id: ReadId, result: Result<(), Error>) {
+        // The low 8 bits of a read ID are the number of its shard.
         if let Some(mailbox) = self.mailboxes.get((id.0 & 0xff) as usize) {
             mailbox.post_read(id.0, result);
         }

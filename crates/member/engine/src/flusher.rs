@@ -17,7 +17,8 @@ pub struct FlushPolicy {
     /// The age at which applied changes are flushed even if they are few. It limits what a restart has to
     /// replay. The log has all of these changes, so no data depends on it.
     pub max_age: Duration,
-    /// Applied entries between two snapshot records in the log.
+    /// The number of applied entries between two snapshot records. A snapshot record marks in the WAL the
+    /// index up to which the store is durable.
     pub entries_per_record: u64,
     /// Entries that the log keeps for followers that are behind.
     pub catch_up_entries: u64,
@@ -62,6 +63,8 @@ impl Flusher {
             "the database was flushed at entry {index}, before the WAL's last snapshot record at entry {last}"
         );
         let is_log_too_large = host.engine().is_log_too_large.load(Ordering::Relaxed);
+        // Only a snapshot record lets the WAL drop segments, so an oversized WAL gets one after every flush
+        // that advances the index.
         let entries_per_record = if is_log_too_large { 1 } else { policy.entries_per_record };
         if index - last >= entries_per_record {
             self.last_record = flushed.index;
@@ -80,6 +83,8 @@ fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flus
     let index = Index(flushed.index);
     let term = Term(flushed.term);
     let meta = SnapshotMeta { conf_state: conf_state.unwrap_or_default(), index, term };
+    // The WAL may drop the entries up to `release_to`, but keeps those after `needed_after`, which a
+    // follower, a replica or a backup has yet to read.
     let mut release_to = Index(flushed.index.saturating_sub(policy.catch_up_entries));
     let mut needed_after =
         query_raft(host, Raft::needed_after).flatten().into_iter().chain(host.log_needed_after()).min();

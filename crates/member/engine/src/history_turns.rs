@@ -13,6 +13,7 @@ use watch::StreamId;
 /// The streams that need to read history, served round-robin.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryTurns {
+    /// The streams that wait for their turn.
     waiting: BTreeSet<StreamId>,
     /// The streams that may read one step as soon as their connections have room.
     permitted: BTreeSet<StreamId>,
@@ -32,8 +33,8 @@ impl HistoryTurns {
 
     /// Permits one more step, and returns the stream that may take it.
     pub(crate) fn permit(&mut self) -> Option<StreamId> {
-        let behind_last = self.last.and_then(|last| self.waiting.range((Excluded(last), Unbounded)).next());
-        let next = *behind_last.or_else(|| self.waiting.first())?;
+        let after_last = self.last.and_then(|last| self.waiting.range((Excluded(last), Unbounded)).next());
+        let next = *after_last.or_else(|| self.waiting.first())?;
         self.waiting.remove(&next);
         self.permitted.insert(next);
         self.last = Some(next);

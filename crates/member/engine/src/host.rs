@@ -24,8 +24,8 @@ pub trait Host: Sized {
 
     // ---- peers and files
 
-    /// Queues messages for their receivers; [`Host::send_queued`] follows. An append may be delayed for a
-    /// member that `raft` names ([`Raft::can_defer_append`]).
+    /// Queues messages for their receivers; [`Host::send_queued`] follows. The host may delay an append to a
+    /// follower for which [`Raft::can_defer_append`] is true, to send it together with later ones.
     fn queue_messages(&self, messages: Vec<Message>, raft: &Raft);
 
     /// Sends all queued messages, also those of other threads.
@@ -34,9 +34,9 @@ pub trait Host: Sized {
     /// Raft has refused a message.
     fn refused(&self, from: NodeId, why: Refusal);
 
-    /// This member's [`Raft::recovery`] has begun, changed or ended. The host records on disk that one is
-    /// under way before it returns, and calls [`crate::Node::begin_recovery`] at the next start if it finds
-    /// that record.
+    /// This member's [`Raft::recovery`], in which it has lost log entries and does not vote, has begun,
+    /// changed or ended. Before this call returns, the host records on disk whether a recovery is under way.
+    /// If it finds that record at the next start, it calls [`crate::Node::begin_recovery`].
     fn recovery_changed(&self, recovery: Option<Recovery>);
 
     /// True if one of the peers is an etcd member.
@@ -47,9 +47,10 @@ pub trait Host: Sized {
         true
     }
 
-    /// Queries the other members whether etcd has accepted the [undecided](apply::UndecidedConfChanges)
-    /// learner in this entry. Only the thread "apply" calls this. It blocks for some round trips, or for
-    /// seconds if a member does not respond.
+    /// Queries the other members whether etcd has accepted the learner that this entry adds. The log does not
+    /// show that, since etcd applies its own limit on learners ([`apply::UndecidedConfChanges`]). Only the
+    /// thread "apply" calls this. It blocks for some round trips, or for seconds if a member does not
+    /// respond.
     fn query_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
         Evidence::NO_ETCD
     }
@@ -57,7 +58,8 @@ pub trait Host: Sized {
     /// True if there is a connection from another member.
     fn is_connected(&self, id: NodeId) -> bool;
 
-    /// Whether the applied members keep a running quorum after this change. Called while Raft runs.
+    /// Whether a quorum of the voters would still be running if this change were applied to the current
+    /// membership. Called while Raft runs.
     fn keeps_quorum(&self, _change: &raft::ConfChange) -> bool {
         true
     }
@@ -89,7 +91,7 @@ pub trait Host: Sized {
     /// This number of leases has expired, and their revocations are proposed.
     fn leases_expired(&self, leases: usize);
 
-    /// The log begins to write, or has finished.
+    /// Called with true when the WAL's thread begins a batch of writes, and with false when it has finished.
     fn log_is_busy(&self, busy: bool);
 
     /// A batch of writes to the log is durable.

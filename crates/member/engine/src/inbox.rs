@@ -23,7 +23,8 @@ pub struct Inputs {
     pub stalled: bool,
     /// The member has begun to stop.
     pub is_leaving: bool,
-    /// The waits at the latest tick. The node counts those for the WAL and for applying itself.
+    /// For how long the member had been blocked on its disks, threads and peers at the latest tick. The node
+    /// ignores the values for the WAL and for applying, which it measures itself.
     pub waits: Option<Waits>,
     /// The applied indexes, in order. Each comes with the configuration changes that were applied since the
     /// previous one, except for those that the state machine refused.
@@ -65,7 +66,7 @@ struct Inner {
     inputs: Inputs,
     /// True if raft must run. An applied index alone is no reason: it only lets raft drop entries from
     /// memory.
-    is_due: bool,
+    must_run_raft: bool,
     /// True if Raft must also run for the next applied index, because it withholds an acknowledgement until
     /// then.
     awaits_applied: bool,
@@ -84,7 +85,7 @@ impl Inbox {
 
     fn add(&self, add: impl FnOnce(&mut Inputs)) {
         let inner = &mut *self.inner.lock();
-        inner.is_due = true;
+        inner.must_run_raft = true;
         add(&mut inner.inputs);
     }
 
@@ -94,7 +95,7 @@ impl Inbox {
         if inner.stopped {
             return Err(Error::Stopped);
         }
-        inner.is_due = true;
+        inner.must_run_raft = true;
         inner.inputs.reads.extend(read);
         if inner.proposal_bytes > self.max_bytes {
             return Err(Error::TooManyRequests);
@@ -113,7 +114,7 @@ impl Inbox {
         if inner.proposal_bytes > self.max_bytes {
             return Err(Error::TooManyRequests);
         }
-        inner.is_due = true;
+        inner.must_run_raft = true;
         inner.proposal_bytes += entries.iter().map(Entry::size).sum::<usize>();
         inner.inputs.relayed.extend(entries);
         Ok(())
@@ -131,7 +132,7 @@ impl Inbox {
         assert!(index >= inner.applied, "entry {index} is applied after entry {}", inner.applied);
         inner.applied = index;
         let is_awaited = std::mem::take(&mut inner.awaits_applied) || !changes.is_empty();
-        inner.is_due |= is_awaited;
+        inner.must_run_raft |= is_awaited;
         match inner.inputs.applied.last_mut() {
             Some((_, last)) if changes.is_empty() => *last = index,
             _ => inner.inputs.applied.push((std::mem::take(changes), index)),
@@ -143,16 +144,18 @@ impl Inbox {
     pub(crate) fn await_applied(&self) {
         let inner = &mut *self.inner.lock();
         inner.awaits_applied = true;
-        inner.is_due |= !inner.inputs.applied.is_empty();
+        inner.must_run_raft |= !inner.inputs.applied.is_empty();
     }
 
     /// Reports that a snapshot is installed, which makes Raft due.
     pub fn installed(&self, index: Index) {
         self.applied(index, &mut Vec::new());
+        // Adds no input, and only marks Raft as due.
         self.add(|_| {});
     }
 
-    /// The applied index that raft knows, or will know before it gets any input added from now on.
+    /// The last applied index that was reported to this inbox. Raft receives it before any input that is
+    /// added later.
     pub fn applied_index(&self) -> Index {
         self.inner.lock().applied
     }
@@ -164,7 +167,7 @@ impl Inbox {
             messages.clear();
             return 0;
         }
-        inner.is_due = true;
+        inner.must_run_raft = true;
         let mut dropped = 0;
         for message in messages.drain(..) {
             if inner.message_bytes > self.max_bytes / 2 {
@@ -181,12 +184,12 @@ impl Inbox {
     pub fn call(&self, call: impl FnOnce(&mut Raft) + Send + 'static) {
         let inner = &mut *self.inner.lock();
         if !inner.stopped {
-            inner.is_due = true;
+            inner.must_run_raft = true;
             inner.inputs.calls.push(Box::new(call));
         }
     }
 
-    /// Adds the waits at a tick.
+    /// Reports for how long the member has been blocked: see [`Inputs::waits`].
     pub fn set_waits(&self, waits: Waits) {
         self.add(|inputs| inputs.waits = Some(waits));
     }
@@ -211,8 +214,8 @@ impl Inbox {
         });
     }
 
-    /// Adds ticks for time that has not passed, to shorten the election timeout of a member that would have
-    /// been contacted by a leader by now if there were one.
+    /// Adds ticks for time that has not passed, so that the member campaigns sooner. This is for a member
+    /// that has waited long enough to conclude that there is no leader.
     pub fn advance_clock(&self, ticks: u64) {
         self.add(|inputs| inputs.ticks = ticks);
     }
@@ -224,13 +227,13 @@ impl Inbox {
 
     /// True if there is no reason to run raft.
     pub fn is_empty(&self) -> bool {
-        !self.inner.lock().is_due
+        !self.inner.lock().must_run_raft
     }
 
     /// Takes all inputs.
     pub fn take(&self) -> Inputs {
         let inner = &mut *self.inner.lock();
-        (inner.is_due, inner.proposal_bytes, inner.message_bytes) = (false, 0, 0);
+        (inner.must_run_raft, inner.proposal_bytes, inner.message_bytes) = (false, 0, 0);
         std::mem::take(&mut inner.inputs)
     }
 }

@@ -24,7 +24,7 @@ const CHECKPOINTS_PER_TICK: usize = 1_000;
 /// revocations are proposed and not applied. Clients are refused at [`MAX_GAP`], which revocations alone must
 /// not reach when a slow sync commits them all at once. Uncommitted entries of clients do not count, or many
 /// writers would stop all expiry.
-fn revokes(gap: u64, revoking: usize) -> usize {
+fn revocation_limit(gap: u64, revoking: usize) -> usize {
     let waiting = gap.max(revoking as u64);
     let room = usize::try_from((MAX_GAP / 2).saturating_sub(waiting)).unwrap_or(usize::MAX);
     room.min(REVOKES_PER_TICK)
@@ -37,16 +37,19 @@ const _: () = assert!(REVOKES_PER_TICK as u64 <= MAX_GAP / 2);
 pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
     engine.inbox.tick(1, stalled);
+    // Advances the countdown after which the requests that were sent to a lost leader are failed.
     lost_leader::tick(host);
     if !engine.status.is_leader() {
         return;
     }
     let now = host.now();
+    // While this member is blocked, as by a slow disk, renewals may be waiting in it, so no lease may expire.
     let stall = engine.consequences(engine.status.waits());
     // Planted: waits-count.
     if stall.pauses_leases && !planted::is("waits-count") {
         return;
     }
+    // The fence is set while the cluster hands its role over to a promoted replica.
     let is_fenced = engine.shared.cluster.get().lineage.fence.is_some();
     // Revoking a lease deletes its keys whatever their permissions are, so it runs as root.
     let caller = internal_caller(&engine.shared.auth);
@@ -57,9 +60,11 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let term = engine.primary_term();
     let committed = engine.status.committed();
     let applied = engine.status.applied();
+    // With these indexes the lessor expires no lease whose renewal may be waiting for entries to be applied.
     lessor.record_backlog(now, committed, applied);
     // A cluster that is fenced for the promotion of a replica refuses all writes, including revocations.
-    let limit = if is_fenced { 0 } else { revokes(committed.saturating_sub(applied), lessor.revoking()) };
+    let limit =
+        if is_fenced { 0 } else { revocation_limit(committed.saturating_sub(applied), lessor.revoking()) };
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)
         .into_iter()
@@ -76,8 +81,9 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let _ = engine.inbox.submit(&mut proposals, None);
 }
 
-/// True if checkpoints may be written. An etcd leader without its feature gate `LeaseCheckpoint` renews a
-/// lease only for the remaining time of its checkpoint, and so would end leases that are still in use.
+/// True if checkpoints, which record the remaining TTLs of leases, may be written. They may not while a peer
+/// is an etcd member: as leader without the feature gate `LeaseCheckpoint`, it would renew a lease only for
+/// the checkpoint's remaining TTL, and so expire leases that are still in use.
 fn may_checkpoint<H: Host>(host: &H) -> bool {
     !host.has_etcd_peer()
 }
@@ -109,8 +115,8 @@ pub fn checkpoint_all_leases<H: Host>(host: &H) {
 }
 
 /// Starts the clocks of all leases once the first entry of this leader's term is applied. Only then are all
-/// earlier renewals and checkpoints applied. Earlier, a lease could be given the remaining time of a
-/// checkpoint that a renewal has cleared.
+/// earlier renewals and checkpoints applied. If the clocks started sooner, a lease could get the remaining
+/// TTL of a checkpoint that a later renewal has cleared.
 pub(crate) fn term_begun<H: Host>(host: &H, term: Term) {
     let engine = host.engine();
     let mut lessor = engine.shared.lessor.lock();
@@ -128,8 +134,8 @@ mod tests {
 
     #[test]
     fn revocations_leave_room_for_clients() {
-        assert_eq!(revokes(0, 0), REVOKES_PER_TICK);
-        assert_eq!(revokes(MAX_GAP / 2 - 7, 0), 7);
-        assert_eq!((revokes(MAX_GAP / 2, 0), revokes(u64::MAX, 0)), (0, 0));
+        assert_eq!(revocation_limit(0, 0), REVOKES_PER_TICK);
+        assert_eq!(revocation_limit(MAX_GAP / 2 - 7, 0), 7);
+        assert_eq!((revocation_limit(MAX_GAP / 2, 0), revocation_limit(u64::MAX, 0)), (0, 0));
     }
 }

@@ -25,7 +25,9 @@
 //! A *shard* is a single-threaded runtime that serves client connections. A *read round* is one ReadIndex
 //! request, which the linearizable reads of a shard share. A *run* is a group of consecutive entries that are
 //! applied together. The *machine* is the replicated state machine, and the *lessor* is its table of leases.
-//! `planted::is` enables a deliberate bug, in test builds only.
+//! `planted::is` enables a deliberate bug, in test builds only. A shard's *hub* holds its watchers, and its
+//! *mailbox* queues results and events for it. A *replica* follows the cluster's log without being a Raft
+//! member. A *tick* is one heartbeat interval of Raft's clock.
 //!
 //! | step | called by |
 //! |---|---|

@@ -25,6 +25,8 @@ pub fn read_log<H: Host>(host: &H, reader: &LogReader, read: LogRead) -> Result<
         }
         found => found?,
     };
+    // `after_term` is the term of the entry at `read.after`. An empty result tells Raft that the WAL could
+    // not supply the entries.
     let (after_term, entries) = found.unwrap_or_default();
     host.engine().inbox.call(move |raft| raft.provide_log(read.to, read.after, after_term, entries));
     drive(host);

@@ -34,11 +34,14 @@ pub enum LogJob {
 /// The combined effects of a batch of jobs.
 #[derive(Default)]
 struct Batch {
+    /// The last of Raft's writes in the batch.
     last: Option<PersistId>,
+    /// The index up to which the WAL may drop entries afterwards.
     release_to: Option<Index>,
     encoding_record: Option<Duration>,
     must_sync: bool,
-    installs: bool,
+    /// Whether the batch records a snapshot that was received from the leader.
+    has_received_snapshot: bool,
 }
 
 /// The writer of the WAL, owned by one thread.
@@ -86,7 +89,7 @@ impl LogWriter {
         for job in jobs.drain(..) {
             self.append(host, job, &mut batch)?;
         }
-        let Batch { last, release_to, encoding_record, must_sync, installs } = batch;
+        let Batch { last, release_to, encoding_record, must_sync, has_received_snapshot } = batch;
         if must_sync {
             let written = host.now();
             let bytes = self.wal.buffered_bytes();
@@ -96,7 +99,7 @@ impl LogWriter {
             let syncing = host.now() - written;
             host.log_synced(&Synced { last, bytes, writing, syncing, encoding_record });
         }
-        if installs {
+        if has_received_snapshot {
             failpoints::hit("raftAfterSaveSnap");
             failpoints::hit("raftBeforeApplySnap");
         }
@@ -110,7 +113,7 @@ impl LogWriter {
             host.engine().inbox.persisted(id);
             drive(host);
         }
-        if installs {
+        if has_received_snapshot {
             failpoints::hit("raftAfterApplySnap");
             failpoints::hit("raftAfterWALRelease");
         }
@@ -138,6 +141,7 @@ impl LogWriter {
         let wal = &mut self.wal;
         match job {
             LogJob::Persist(persist) => {
+                // A write of the hard state alone may go without a sync: a commit index is only a hint.
                 let is_hint = persist.entries.is_empty() && persist.snapshot.is_none();
                 assert!(
                     persist.must_sync || is_hint,
@@ -149,7 +153,7 @@ impl LogWriter {
                 if let Some(snapshot) = &persist.snapshot {
                     failpoints::hit("raftBeforeSaveSnap");
                     self.installed = self.installed.max(snapshot.meta.index);
-                    batch.installs = true;
+                    batch.has_received_snapshot = true;
                 }
                 wal.append_persist(&persist)?;
                 assert!(batch.last < Some(persist.id), "write {:?} follows {:?}", persist.id, batch.last);
@@ -167,6 +171,8 @@ impl LogWriter {
                 wal.append_snapshot(&meta)?;
                 *batch.encoding_record.get_or_insert(Duration::ZERO) += host.now() - began;
                 batch.must_sync = true;
+                // Keep the entries that a follower needs, unless a snapshot would be smaller, or the WAL is
+                // over its size limit.
                 let needed =
                     needed_after.filter(|index| wal.size_after(*index) <= host.engine().backend.size());
                 let wanted = needed.map_or(release_to, |needed| needed.min(release_to));

@@ -18,15 +18,16 @@ use crate::raft_status::Leadership;
 #[derive(Debug)]
 pub(crate) struct LostLeader {
     id: u64,
+    /// When the leader was lost.
     at: Duration,
-    /// Ticks since the first entry of another leader's term was applied here.
-    replaced: Option<u64>,
+    /// The ticks since the first entry of the next leader's term was applied here; `None` until then.
+    ticks_in_next_term: Option<u64>,
 }
 
 /// Records the loss if the previous leader is gone, or its term has ended.
 pub(crate) fn follow<H: Host>(host: &H, before: Leadership, now: Leadership) {
     if before.leader != 0 && (before.leader, before.term) != (now.leader, now.term) {
-        let lost = LostLeader { id: before.leader, at: host.now(), replaced: None };
+        let lost = LostLeader { id: before.leader, at: host.now(), ticks_in_next_term: None };
         *host.engine().lost_leader.lock() = Some(lost);
     }
 }
@@ -37,7 +38,7 @@ pub(crate) fn term_begun(engine: &Engine, term: Term) {
     if let Some(lost) = &mut *engine.lost_leader.lock()
         && engine.status.term() == term.0
     {
-        lost.replaced.get_or_insert(0);
+        lost.ticks_in_next_term.get_or_insert(0);
     }
 }
 
@@ -46,10 +47,10 @@ pub(crate) fn term_begun(engine: &Engine, term: Term) {
 pub(crate) fn tick<H: Host>(host: &H) {
     let engine = host.engine();
     let mut lost = engine.lost_leader.lock();
-    let Some(LostLeader { id, at, replaced: Some(ticks) }) = &mut *lost else { return };
+    let Some(LostLeader { id, at, ticks_in_next_term: Some(ticks) }) = &mut *lost else { return };
     *ticks += 1;
-    let may_pass_on = *id != engine.id && host.is_connected(NodeId(*id));
-    if !may_pass_on || *ticks > engine.election_ticks {
+    let may_forward = *id != engine.id && host.is_connected(NodeId(*id));
+    if !may_forward || *ticks > engine.election_ticks {
         engine.mailboxes.iter().for_each(|mailbox| mailbox.post_lost(*at));
         *lost = None;
     }

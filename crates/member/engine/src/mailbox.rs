@@ -25,6 +25,7 @@ const DELETIONS_WEIGHT: usize = 1 << 20;
 
 /// The bytes that these events count toward the limit of a mailbox.
 pub(crate) fn weight(events: &mvcc::Events) -> usize {
+    // Most events are listed one by one. The events of a deletion of many keys are packed into one item.
     let listed = events.listed().iter().map(|event| event.record.len() + EVENT_OVERHEAD);
     listed.chain(events.packed().map(|deletions| deletions.bytes().min(DELETIONS_WEIGHT))).sum()
 }
@@ -114,10 +115,12 @@ impl Mailbox {
         self.last_request.store(id.0, Ordering::Release);
     }
 
-    /// Whether the shard made this request, and not an earlier process whose entries are replayed.
+    /// Whether the shard made this request in this process. False for a request of an earlier process, whose
+    /// entries are replayed after a restart.
     pub(crate) fn expects(&self, id: RequestId) -> bool {
         let [first, last] =
             [&self.first_request, &self.last_request].map(|id| RequestId(id.load(Ordering::Acquire)));
+        // IDs wrap around, so `id` is tested for lying between the two by its distance from the first.
         first.0 != 0 && id.since(first) <= last.since(first)
     }
 
@@ -132,8 +135,8 @@ impl Mailbox {
         }
     }
 
-    /// Posts something for watch streams alone, with events up to `revision`. `put` returns whether to wake
-    /// the shard.
+    /// Calls `put` to post events up to `revision`, or a notice to skip to it. If the shard has no watch
+    /// streams, only the revision is recorded. `put` returns whether to wake the shard.
     fn post_watched(&self, revision: i64, put: impl FnOnce(&mut Mail, &Interest) -> bool) {
         let waker = {
             let inner = &mut *self.inner.lock();
@@ -162,7 +165,8 @@ impl Mailbox {
         inner.watched = has_streams.then(|| Arc::clone(hub.interest()));
     }
 
-    /// Publishes the events that wait, wanted or not.
+    /// Moves all waiting events to the hub, including those that match no watcher and so have not woken the
+    /// shard.
     pub(crate) fn publish_to(&self, hub: &mut Hub) {
         let mut events = Mail::default();
         {
@@ -202,6 +206,7 @@ impl Mailbox {
                 assert!(before < first, "events of revision {first} follow those of {before}");
                 mail.events.push(Arc::clone(batch));
             }
+            // Wake the shard long before the mailbox is full, even if no watcher matches these events.
             let is_filling =
                 mail.events.len() >= MAX_UNWANTED_BATCHES || mail.waiting_bytes > self.max_bytes / 16;
             is_filling || mail.skipped_to.is_some() || interest.wants(batch)
@@ -233,7 +238,8 @@ impl Mailbox {
         self.post(|mail| mail.stopping = true);
     }
 
-    /// Takes all mail. If there is none, the next post wakes `waker`.
+    /// Moves all mail into `mail`, which must be empty, and returns true. If there is none, returns false,
+    /// and the next post wakes `waker`.
     pub fn take(&self, mail: &mut Mail, waker: &Waker) -> bool {
         let mut inner = self.inner.lock();
         if inner.mail.is_empty() {

@@ -40,15 +40,18 @@ pub struct Node {
     pub(crate) withheld: Option<Message>,
     /// Ticks for which entries have waited to be applied while none was.
     pub(crate) apply_stall: u64,
+    /// For how long the member had been blocked at the last tick, as measured by the host.
     waits: Waits,
+    /// Set once the member has begun to stop. It then declines the leadership.
     is_leaving: bool,
     /// Set until this index is applied: the last committed configuration change that was in the log at the
     /// start. Before that, this member does not know whether it is the only voter.
-    starts_at: Option<Index>,
+    membership_known_at: Option<Index>,
     /// Proposals of other members that no leader accepts at the moment, and when they came.
     held: Vec<(Entry, Duration)>,
     held_bytes: usize,
     request_timeout: Duration,
+    /// Committed entries that this leader does not apply yet: see [`Node::confirm`].
     unconfirmed: Option<Unconfirmed>,
 }
 
@@ -72,7 +75,7 @@ struct Unconfirmed {
 }
 
 /// A proposal for which no client of this member waits.
-fn unawaited(Entry { kind, data, .. }: Entry) -> Proposal {
+fn proposal_without_waiter(Entry { kind, data, .. }: Entry) -> Proposal {
     Proposal { id: u64::MAX, kind, data, only_in: None }
 }
 
@@ -87,7 +90,8 @@ impl Node {
         let applied = restored.applied;
         let committed = restored.hard_state.commit.max(applied);
         let is_committed = |entry: &&Entry| entry.is_conf_change() && entry.index <= committed;
-        let starts_at = restored.entries.iter().rfind(is_committed).map_or(applied, |entry| entry.index);
+        let membership_known_at =
+            restored.entries.iter().rfind(is_committed).map_or(applied, |entry| entry.index);
         Ok(Node {
             id,
             written: restored.hard_state,
@@ -105,7 +109,7 @@ impl Node {
             apply_stall: 0,
             waits: Waits::default(),
             is_leaving: false,
-            starts_at: Some(starts_at),
+            membership_known_at: Some(membership_known_at),
             held: Vec::new(),
             held_bytes: 0,
             request_timeout: Duration::from_secs(5),
@@ -139,12 +143,14 @@ impl Node {
         self.raft.begin_recovery();
     }
 
-    /// See [`Raft::use_quorum_shortcuts`].
+    /// Lets a follower that forms a quorum with its leader commit and read in one round trip: see
+    /// [`Raft::use_quorum_shortcuts`].
     pub fn use_quorum_shortcuts(&mut self, on: bool) {
         self.raft.use_quorum_shortcuts(on);
     }
 
-    /// See [`Raft::compare_logs`].
+    /// Makes Raft detect a member whose log has other contents at the same index and term: see
+    /// [`Raft::compare_logs`].
     pub fn compare_logs(&mut self, history: raft::History) {
         self.raft.compare_logs(history);
     }
@@ -154,6 +160,7 @@ impl Node {
         &self.raft
     }
 
+    /// How this member must react to the time for which its disks and threads have been blocked.
     fn stall(&self) -> Stall {
         let wal = self.unsynced.front().map_or(0, |write| self.now - write.since);
         let waits = Waits { wal, apply: self.apply_stall, ..self.waits };
@@ -194,8 +201,8 @@ impl Node {
         }
         for message in inputs.messages {
             match &message.body {
-                // The sender may be the leader by now: its first append can overtake what it proposed as a
-                // follower.
+                // A forwarded proposal is held if no leader accepts it now. It is also held if its sender has
+                // become the leader meanwhile, since Raft would not forward a proposal back to its sender.
                 Body::Propose { entries }
                     if !self.accepts(entries) || self.raft.leader() == Some(message.from) =>
                 {
@@ -213,7 +220,7 @@ impl Node {
         self.propose_held(now);
         if !inputs.relayed.is_empty() {
             match self.accepts(&inputs.relayed) {
-                true => self.raft.propose(inputs.relayed.into_iter().map(unawaited).collect()),
+                true => self.raft.propose(inputs.relayed.into_iter().map(proposal_without_waiter).collect()),
                 false => self.hold(inputs.relayed, now),
             }
         }
@@ -225,7 +232,7 @@ impl Node {
         }
         inputs.reads.into_iter().for_each(|id| self.raft.read_index(id));
         // The only voter need not wait for an election timeout.
-        if self.starts_at.take_if(|index| *index <= self.applied).is_some() && self.votes_alone() {
+        if self.membership_known_at.take_if(|index| *index <= self.applied).is_some() && self.votes_alone() {
             self.raft.campaign();
         }
     }
@@ -278,13 +285,15 @@ impl Node {
             }
             self.held_bytes -= entry.size();
             if !is_late {
-                self.raft.propose(vec![unawaited(entry)]);
+                self.raft.propose(vec![proposal_without_waiter(entry)]);
             }
         }
     }
 
     /// What is to be done now. Call it until it returns nothing.
     pub fn ready(&mut self) -> Option<Ready> {
+        // From half of the backlog limit on, acknowledgements of appends are withheld to slow the leader
+        // down. Only the last one is kept, since it covers the earlier ones.
         let is_slow = self.max_backlog.is_some_and(|most| self.backlog_bytes >= most.div_ceil(2));
         if let Some(message) = self.withheld.take_if(|_| !is_slow) {
             return Some(Ready { messages: vec![message], ..Ready::default() });

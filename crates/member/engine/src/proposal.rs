@@ -10,8 +10,8 @@ use raft::{EntryKind, Proposal, Term};
 
 use crate::error::Error;
 
-/// The most shards that a member can have: the id of a request has its shard in 8 bits, and the last number
-/// means none.
+/// The most shards that a member can have. A request ID has 8 bits for its shard, and the value 255 marks a
+/// request for which no shard waits.
 pub const MAX_SHARDS: usize = 255;
 
 /// Identifies a proposal in the cluster. From high to low, it has the low 16 bits of the proposer's member ID
@@ -26,7 +26,7 @@ pub struct RequestId(pub u64);
 const COUNT: u64 = (1 << 40) - 1;
 
 impl RequestId {
-    /// The id of a shard's request number `count`.
+    /// The ID with this count, for a request of this shard.
     pub fn new(count: u64, shard: usize) -> Self {
         assert!(shard < MAX_SHARDS, "shard {shard} does not fit in a request ID");
         Self(count << 8 | shard as u64)
@@ -37,6 +37,7 @@ impl RequestId {
     /// `--max-request-bytes` limits requests with their ids, so these must be as long as etcd's: ten bytes as
     /// a varint if the first of a member's 16 bits is set, else nine.
     pub fn first(random: u64, member: u64) -> u64 {
+        // The counter's top bit is set, so that the ID is long even if the member's 16 bits are all zero.
         (member & 0xffff) << 40 | 1 << 39 | random >> 25
     }
 

@@ -27,13 +27,15 @@ pub struct RaftStatus {
     applied: AtomicU64,
     leading: AtomicBool,
     alone: AtomicBool,
-    /// [`raft::Raft::local_read_index`], or 0.
+    /// The index at which the only voter may serve linearizable reads without a read round; 0 if it may not.
     local_read_index: AtomicU64,
     recovering: AtomicBool,
     completes_quorum: AtomicBool,
+    /// The ID that [`RaftStatus::disputed_leader`] returns, or 0.
     disputed: AtomicU64,
     leader_changes: AtomicU64,
     pending: AtomicU64,
+    /// The ticks for which committed entries have waited while none was applied.
     apply_stall: AtomicU64,
     pub(crate) waits: Mutex<Waits>,
 }
@@ -74,7 +76,8 @@ impl RaftStatus {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// The waits at the last tick, except that the wait for applying is up to date.
+    /// For how long the member had been blocked on its disks, threads and peers at the last tick. The value
+    /// for applying is the current one.
     pub fn waits(&self) -> Waits {
         Waits { apply: self.apply_stall.load(Ordering::Relaxed), ..*self.waits.lock() }
     }
@@ -121,12 +124,14 @@ impl RaftStatus {
         self.recovering.load(Ordering::Relaxed)
     }
 
-    /// See [`raft::Raft::disputed_leader`].
+    /// The leader whose log conflicts with entries that this member has committed: see
+    /// [`raft::Raft::disputed_leader`].
     pub fn disputed_leader(&self) -> Option<u64> {
         Some(self.disputed.load(Ordering::Relaxed)).filter(|id| *id != 0)
     }
 
-    /// See [`raft::Raft::completes_quorum`].
+    /// True if this follower forms a quorum with its leader, and uses that to commit and read in one round
+    /// trip: see [`raft::Raft::completes_quorum`].
     pub fn completes_quorum(&self) -> bool {
         self.completes_quorum.load(Ordering::Relaxed)
     }

@@ -17,8 +17,8 @@ pub(crate) const REPEAT_AFTER: Duration = Duration::from_millis(500);
 /// The longest delay of a round while more reads arrive.
 const MAX_DEFERRAL: Duration = Duration::from_millis(2);
 
-/// The shortest time between two overlapping rounds. Nearby members respond sooner, and so serve one large
-/// round at a time.
+/// The shortest time between the starts of two overlapping rounds. If the other members respond faster than
+/// this, rounds never overlap, and each round serves all reads that arrived during the previous one.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
 /// Limits the overlapping rounds to about this number: the gap between two rounds is at least the oldest
@@ -32,10 +32,11 @@ pub(crate) struct Reads<R> {
     /// The number of the last round.
     last: u64,
     /// When the last round began, while its result is outstanding.
-    asked: Option<Duration>,
+    outstanding_since: Option<Duration>,
     /// Set after a round that failed: the next one does not start at once.
-    pause: bool,
-    /// While a round is delayed: since when, and the number of reads at the last call.
+    is_paused: bool,
+    /// While a round is delayed: when the delay began, and how many reads waited for that round at the last
+    /// call of [`Reads::defers_round`].
     deferring: Option<(Duration, usize)>,
 }
 
@@ -48,7 +49,7 @@ struct Read<R> {
 
 impl<R> Default for Reads<R> {
     fn default() -> Self {
-        Self { waiting: Vec::new(), last: 0, asked: None, pause: false, deferring: None }
+        Self { waiting: Vec::new(), last: 0, outstanding_since: None, is_paused: false, deferring: None }
     }
 }
 
@@ -67,11 +68,14 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
     pub(crate) fn due(&self) -> Option<Duration> {
         let oldest = self.waiting.first()?;
         let newest = self.waiting.last()?;
-        match self.asked {
-            _ if self.pause => None,
+        match self.outstanding_since {
+            _ if self.is_paused => None,
             None => Some(Duration::ZERO),
+            // The outstanding round covers every waiting read.
             Some(_) if newest.round <= self.last => None,
-            Some(asked) => Some(asked + MIN_GAP.max(asked.saturating_sub(oldest.since) / OVERLAP)),
+            Some(outstanding_since) => Some(
+                outstanding_since + MIN_GAP.max(outstanding_since.saturating_sub(oldest.since) / OVERLAP),
+            ),
         }
     }
 
@@ -85,16 +89,17 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
     /// much as several reads. A single read is never delayed.
     pub(crate) fn defers_round(&mut self, now: Duration) -> bool {
         let waiting = self.waiting.len() - self.covered_by(self.last);
+        // The first call compares with 1, so that a single read is not delayed.
         let (since, before) = self.deferring.unwrap_or((now, 1));
-        let goes_on = waiting > before && now.saturating_sub(since) < MAX_DEFERRAL;
-        self.deferring = goes_on.then_some((since, waiting));
-        goes_on
+        let keeps_deferring = waiting > before && now.saturating_sub(since) < MAX_DEFERRAL;
+        self.deferring = keeps_deferring.then_some((since, waiting));
+        keeps_deferring
     }
 
     /// Starts a round for all reads that wait. Its id has the shard in the low 8 bits.
     pub(crate) fn start(&mut self, shard: usize, now: Duration) -> ReadId {
         self.last += 1;
-        self.asked = Some(now);
+        self.outstanding_since = Some(now);
         ReadId(self.last << 8 | shard as u64)
     }
 
@@ -107,16 +112,18 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
             let confirmed = self.covered_by(round);
             self.waiting.drain(..confirmed).for_each(|read| read.reader.complete(Ok(())));
         }
-        self.asked.take_if(|_| round == self.last);
-        // Reads are left over if the last round has failed, because there is no leader at the moment.
-        self.pause = (self.pause || round == self.last) && self.covered_by(self.last) > 0;
+        // The result of the last round is no longer outstanding.
+        self.outstanding_since.take_if(|_| round == self.last);
+        // If reads that the last round covered are still waiting after its result, that round has failed for
+        // lack of a leader. The next round then waits for [`Reads::repeat`].
+        self.is_paused = (self.is_paused || round == self.last) && self.covered_by(self.last) > 0;
     }
 
     /// Allows another round if the last one has failed or is as old as `after`, and forgets the reads of
     /// clients that have disconnected. True if a round is needed.
     pub(crate) fn repeat(&mut self, now: Duration, after: Duration) -> bool {
-        self.pause = false;
-        self.asked.take_if(|asked| now.saturating_sub(*asked) >= after);
+        self.is_paused = false;
+        self.outstanding_since.take_if(|outstanding_since| now.saturating_sub(*outstanding_since) >= after);
         self.waiting.retain(|read| !read.reader.is_cancelled());
         self.due().is_some()
     }

@@ -51,7 +51,9 @@ pub struct Shard<A, R> {
 }
 
 struct Local<A, R> {
+    /// The counter from which the next request ID is made.
     next_request: u64,
+    /// New proposals that the dispatcher has not yet submitted to the inbox.
     outbox: Vec<Proposal>,
     waiters: Table<RequestId, Pending<A>>,
     /// Requests that wait for a leader, and their approximate size.
@@ -62,6 +64,7 @@ struct Local<A, R> {
     lost_before: Duration,
     reads: Reads<R>,
     hub: Hub,
+    /// A reused buffer for the streams that have something to send.
     woken: Vec<StreamId>,
     stream_wakers: Table<StreamId, Waker>,
     history_turns: HistoryTurns,
@@ -73,7 +76,7 @@ struct Local<A, R> {
     unfinished: bool,
     stopping: bool,
     /// When the shard last searched for requests that have timed out.
-    swept: Duration,
+    timeouts_checked_at: Duration,
     /// The numbers of watchers that the host was last given.
     counts: watch::Counts,
 }
@@ -106,7 +109,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             scheduled: false,
             unfinished: false,
             stopping: false,
-            swept: now,
+            timeouts_checked_at: now,
             counts: watch::Counts::default(),
         };
         Self { number, local: RefCell::new(local) }
@@ -148,7 +151,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Sends the bursts of progress notifications that follow a progress request. Call this after
+    /// Sends the progress notifications that are due. For a short time after a progress request, called a
+    /// *burst*, a stream's watchers are notified whenever the revision moves. Call this after
     /// [`Shard::poll`], and again after the time that it returns.
     pub fn send_bursts<H: Host>(&self, host: &H) -> Option<Duration> {
         let local = &mut *self.local.borrow_mut();
@@ -171,7 +175,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             if matches!(result, ProposalResult::Postponed) {
                 local.postpone(id);
             } else if let Some(waiter) = local.waiters.remove(&id) {
-                // No waiter is left if the client has disconnected.
+                // No waiter is left if the client has disconnected. This request was applied here, so
+                // requests that were sent earlier and still have no result were probably lost.
                 if let (ProposalResult::Applied(_, Some(_)), Some(sent)) = (&result, waiter.sent) {
                     local.lost_before = local.lost_before.max(sent);
                 }
@@ -190,8 +195,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
         local.wake_streams();
         if std::mem::take(&mut mail.stopping) {
-            // Streams end. Requests are served as long as connections admit them, since no client repeats a
-            // failed write.
+            // Watch streams end now. Other requests are served for as long as their connections stay open,
+            // since a client does not retry a write that has failed.
             local.stopping = true;
             for (_, waker) in local.stream_wakers.drain() {
                 waker.wake();
@@ -226,8 +231,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             && now >= due
         {
             // The only voter confirms its rounds by itself, at once.
-            let is_free = engine.status.is_alone();
-            if is_free || !*defers_round.get_or_insert_with(|| local.reads.defers_round(now)) {
+            let needs_no_quorum = engine.status.is_alone();
+            if needs_no_quorum || !*defers_round.get_or_insert_with(|| local.reads.defers_round(now)) {
                 round = Some(local.reads.start(self.number, now));
             }
         }
@@ -260,15 +265,16 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
             None => (Duration::MAX, LOST_WAIT * limit),
         };
-        let checks_timeouts = now.saturating_sub(local.swept) >= TIMEOUT_CHECK_INTERVAL;
-        // Timeouts come before the retry of postponed requests. Until then they are in no log, so their
-        // clients can learn that they had no effect.
+        let checks_timeouts = now.saturating_sub(local.timeouts_checked_at) >= TIMEOUT_CHECK_INTERVAL;
+        // Requests are expired before the postponed ones are proposed again. A postponed request is in no
+        // log, so its client can be told that it had no effect.
         if checks_timeouts {
-            local.swept = now;
+            local.timeouts_checked_at = now;
             local.expire_requests(host, now, limit, longest_wait);
         }
         local.retry(now, false, repeat_after);
-        // Progress notifications have the current revision.
+        // Waiting events are published first, so that the progress notifications of `tick` carry the current
+        // revision.
         host.engine().mailboxes[self.number].publish_to(&mut local.hub);
         local.hub.tick(now);
         self.count_watchers(host, local);
@@ -292,6 +298,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let id = RequestId::new(local.next_request, self.number);
         local.next_request = RequestId::next(local.next_request);
         let proposal = encode(id)?;
+        // Lets the applying thread distinguish this request from replayed ones of an earlier process.
         host.engine().mailboxes[self.number].expect(id);
         local.outbox.push(proposal.clone());
         let now = host.now();
@@ -335,10 +342,10 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let counts = local.hub.counts();
         let before = std::mem::replace(&mut local.counts, counts);
         host.watchers_changed(before, counts);
-        let had = before.streams > 0;
-        let has = counts.streams > 0;
-        if had != has {
-            host.engine().mailboxes[self.number].set_watched(&mut local.hub, has);
+        let had_streams = before.streams > 0;
+        let has_streams = counts.streams > 0;
+        if had_streams != has_streams {
+            host.engine().mailboxes[self.number].set_watched(&mut local.hub, has_streams);
         }
     }
 
@@ -357,6 +364,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let engine = host.engine();
         local.hub.set_identity(engine.identity());
         let store = &engine.shared.store;
+        // A stream that is behind may read past events from the database only in its turn.
         let next = if !local.hub.is_catch_up_due(stream) || local.history_turns.take(stream) {
             local.hub.next(stream, store)
         } else {
@@ -374,7 +382,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             Ok(None) => {
                 local.stream_wakers.insert(stream, context.waker().clone());
                 if local.hub.has_more(stream) {
-                    // There is more history to read, in the stream's next turn.
+                    // The stream has more history to read. It has no permit now, so `take` queues it for its
+                    // next turn.
                     local.history_turns.take(stream);
                     local.schedule();
                 }

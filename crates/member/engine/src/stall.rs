@@ -24,7 +24,7 @@ pub struct Waits {
     pub shard: u64,
     /// The wait for a commit of the database.
     pub database: u64,
-    /// The wait for a connection from any other member.
+    /// The time for which no other member has been able to connect to this one.
     pub unreachable: u64,
     /// Whether the write buffer is full, because the database's disk does not keep up.
     pub is_buffer_full: bool,
@@ -44,7 +44,7 @@ pub struct Stall {
     pub wal_hangs: bool,
     /// The database's disk is reported as hanging.
     pub database_hangs: bool,
-    /// The member is not ranked as a successor of the leader.
+    /// The member should not be chosen when a leader transfers its leadership.
     pub is_unfit: bool,
     /// The member declines the leadership, because it could not renew leases, or has the wrong data.
     pub declines: bool,
@@ -63,10 +63,12 @@ impl Waits {
         // leader would get no forwarded renewals. And wrong data would spread, since snapshots come from the
         // leader.
         let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.differs_from_majority;
+        // A full write buffer shows that the disk is the cause of the block.
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
-            // Pause after half an election timeout. Even the shortest lease outlasts that, plus the part of
-            // the pause that the lease clock still counts.
+            // Leases pause after half an election timeout, but not for a single tick. The shortest TTL is
+            // longer than that time plus the delay with which the lease clock notices the pause, so no lease
+            // expires first.
             pauses_leases: blocked > 1 && lasts(blocked.saturating_mul(2), 1),
             skips_checkpoints: self.apply > 1,
             wal_hangs,

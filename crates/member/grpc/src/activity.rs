@@ -43,6 +43,7 @@ struct Slices {
     measured: Duration,
     /// The completed slices, encoded and oldest first, each with the time of its end on the member's clock.
     past: VecDeque<(Duration, Box<[u8]>)>,
+    /// The total size of `past`.
     bytes: usize,
 }
 
@@ -69,6 +70,7 @@ impl History {
         slices.bytes += encoded.len();
         slices.past.push_back((slices.measured, encoded));
         while let Some((end, oldest)) = slices.past.front()
+            // `MEMORY` is the time for which slices are kept.
             && (slices.bytes > MAX_BYTES || *end + MEMORY < slices.measured)
         {
             slices.bytes -= oldest.len();
@@ -89,12 +91,14 @@ impl History {
             (slices.current.clone(), Vec::from_iter(aged.take_while(|(age, _)| *age < period)))
         };
         let past = past.into_iter().map(|(age, slice)| (age, Activity::decode(&*slice).unwrap_or_default()));
+        // The slices are summed in windows of the length `WINDOW`, the newest first.
         let mut windows: Vec<Activity> = Vec::new();
         let mut requests = Vec::new();
         for (age, mut slice) in std::iter::once((Duration::ZERO, current)).chain(past) {
             requests.append(&mut slice.slowest);
             let window = (age.as_secs() / WINDOW.as_secs()) as usize;
             windows.resize_with(windows.len().max(window + 1), Activity::default);
+            // A window keeps none of the slowest requests, which are collected in `requests`.
             windows[window].add(slice, 0);
         }
         keep_slowest(&mut requests, request.request_limit());
@@ -121,8 +125,8 @@ impl History {
     }
 }
 
-/// Marks the connections whose clients do not read their responses. Returns a group for each of the
-/// connections that have not read for the longest time.
+/// Marks the connections whose clients do not read their responses. Returns one entry of the report (a
+/// *group*) for each of the few connections that have not read for the longest time.
 fn find_unread(member: &Member) -> Vec<RequestGroup> {
     let unread = member.memory().budget().take_unread().into_iter();
     let mut unread =

@@ -27,6 +27,7 @@ pub(crate) struct Caller {
     pub(crate) counters: CallCounters,
     pub(crate) credentials: Credentials,
     pub(crate) requires_leader: bool,
+    /// Whether the header `client-api-version` is absent or valid text.
     pub(crate) has_valid_version: bool,
     /// `grpc-encoding`.
     pub(crate) encoding: Option<HeaderValue>,
@@ -38,11 +39,15 @@ pub(crate) struct Caller {
     /// call fails. Other clients get no padding, since they may deliver a message before they read the
     /// status.
     pub(crate) wants_padding: bool,
+    /// Whether the client asks to read kept history, below its floor.
     pub(crate) wants_kept_history: bool,
+    /// Whether a Status call asks the member to prove with a read round that it reaches a quorum.
     pub(crate) wants_confirmation: bool,
+    /// Whether a Snapshot call accepts the data of a member that has diverged from the majority.
     pub(crate) accepts_differing_data: bool,
     /// Whether the method belongs to the Inspect service.
     pub(crate) is_inspection: bool,
+    /// The connection's account in the budget.
     pub(crate) connection: Connection,
     /// The connection as `cairn clients` lists it.
     pub(crate) listed: Option<Arc<OpenConnection>>,
@@ -74,6 +79,7 @@ impl Caller {
         let is_go = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.contains("grpc-go/"));
         let listed = extensions.get::<Arc<OpenConnection>>().cloned();
         if let Some(listed) = &listed {
+            // Only the user agent is known yet. The user follows after authentication.
             listed.identify("", headers.get(USER_AGENT).map_or(&[], HeaderValue::as_bytes));
         }
         Caller {

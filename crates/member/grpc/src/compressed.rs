@@ -96,20 +96,24 @@ impl Compressor {
     async fn next(&mut self) -> Result<Bytes, Status> {
         let mut piece = Vec::new();
         if self.left == 0 {
+            // After the preview marker, the next prefix is that of the preview itself.
             let is_previewed = self.length().await?.is_none();
             if is_previewed {
                 self.length().await?;
             } else if self.left <= BLOCK {
                 return self.short().await;
             }
-            let again = (!is_previewed).then(|| (self.source.clone(), self.left));
+            // A message without a preview lies within one frame, so the second pass rereads it from this
+            // saved position.
+            let message_start = (!is_previewed).then(|| (self.source.clone(), self.left));
+            // The first pass only counts the compressed bytes.
             let mut deflated = 0;
             while self.left > 0 {
                 self.block(&mut piece).await?;
                 deflated += std::mem::take(&mut piece).len();
             }
-            match again {
-                Some(again) => (self.source, self.left) = again,
+            match message_start {
+                Some(message_start) => (self.source, self.left) = message_start,
                 None => _ = self.length().await?,
             }
             self.sum.reset();
@@ -138,14 +142,17 @@ impl Compressor {
         Ok((prefix != PREVIEW).then_some(self.left))
     }
 
+    /// Compresses the next block of the current message into `out`.
     async fn block(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
         let block = self.read(self.left.min(BLOCK)).await?;
         self.left -= block.len();
+        // `PACED_KEYS` is added so that even a short block is costly enough to be paced.
         self.flow.pace(admission::PACED_KEYS + block.len() / BYTES_PER_KEY).await;
         self.sum.update(&block);
         deflate(&block, out)
     }
 
+    /// Reads exactly `length` bytes of the body. The end of the body is an error with the code OK.
     async fn read(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {

@@ -22,6 +22,7 @@ pub(crate) async fn leader(
     request: LeaderRequest,
 ) -> Result<RpcOutput, Status> {
     let (response, permit) = election::leader(member, call, request).await.map_err(status::of)?;
+    // Only a long response has a permit.
     let Some(permit) = permit else { return RpcOutput::message(&response) };
     Ok(RpcOutput::Body(outgoing::whole(encode(vec![response])?, permit)))
 }
@@ -34,6 +35,7 @@ pub(crate) fn observe(
     let leaders = election::observe(member, call, request).map_err(status::of)?;
     Ok(RpcOutput::Body(outgoing::body(leaders.map(|leaders| {
         let (responses, permit) = leaders.map_err(status::of)?;
+        // `charge` ties the permit to the bytes, so the memory stays reserved until they are sent.
         Ok(outgoing::charge(encode(responses)?, permit.unwrap_or_default()))
     }))))
 }

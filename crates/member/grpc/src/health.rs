@@ -114,7 +114,9 @@ impl Health {
     ) -> StatusStream {
         struct State {
             health: Health,
+            /// Whether the requested service name is the empty one, which is the only one that exists.
             is_known: bool,
+            /// The status that was sent last.
             last: Option<Serving>,
             /// None once the future has completed.
             end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,

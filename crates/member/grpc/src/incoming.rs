@@ -32,8 +32,9 @@ const SHORT: usize = 4 << 10;
 /// The copies of a request that exist at a time: as received, as an entry, and in the buffer of the WAL.
 const COPIES: usize = 3;
 
-/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory. A
-/// factor of two would be too small, because a permit that only doubles does not wait for its turn.
+/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory.
+/// The budget lets a permit double without queuing, so with a factor of two a message could grow ahead of all
+/// waiting requests.
 const GROWTH: usize = 4;
 
 /// Inflating this many bytes costs about as much as visiting one key.
@@ -72,6 +73,8 @@ impl Memory<'_> {
         match self {
             Memory::Buffer(buffer) => buffer.fit(length).map_err(overloaded)?,
             Memory::Request { member, call, permit, room } if length > *room => {
+                // A *shared* permit comes from the common budget, and is enlarged by the difference. One from
+                // the connection's allowance is replaced as a whole.
                 let more = COPIES * (length - if permit.is_shared() { *room } else { 0 });
                 let flow = Flow::of(*member, call, b"");
                 *permit = Box::pin(flow.enlarge_request(std::mem::take(permit), held, more)).await?;
@@ -120,6 +123,7 @@ impl Requests {
             false => Memory::Request { member, call, permit: Permit::default(), room: SHORT - 1 },
         };
         let budget = member.memory().budget();
+        // While the request waits, it occupies at most the connection's HTTP/2 window.
         let room = memory.fit(prefix.length, prefix.length.min(budget.window_of(connection)));
         let waited =
             transport::wait_for_memory((budget, connection), &mut self.body, PREFIX + prefix.length, room);
@@ -134,6 +138,7 @@ impl Requests {
             true => std::mem::take(&mut self.data),
             false => self.copy(prefix.length).await?,
         };
+        // Further messages of a call with one request are read and discarded.
         while let Some(ignored) = self.prefix().await? {
             self.read(ignored.length, |_| ()).await?;
         }
@@ -277,6 +282,7 @@ pub(crate) fn take_short(method: Method, body: &mut transport::RequestBody) -> O
     if method.kind() == MethodKind::BidiStream || may_block_long(method) {
         return None;
     }
+    // The body must be exactly one uncompressed message (flag 0) that is short.
     let mut framed = body.take_whole_if(|bytes| {
         matches!(bytes.split_first_chunk::<PREFIX>(), Some((&[0, length @ ..], message))
             if u32::from_be_bytes(length) as usize == message.len() && message.len() < SHORT)
@@ -329,6 +335,7 @@ pub(crate) fn admit_received(
     }
     let mut buffer = stream_buffer(member, connection);
     buffer.fit(length).map_err(overloaded)?;
+    // The stream buffer now covers the request, so the gateway's reservation is released.
     if let Some(RequestMemory(of_gateway)) = memory {
         *of_gateway.lock() = Permit::default();
     }

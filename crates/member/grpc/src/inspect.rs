@@ -130,6 +130,7 @@ pub(crate) async fn promote_replica(
         details.only_read = action == Action::Get;
         details.request = format!("promote_replica:<action:{} force:{force}>", action.as_str_name());
     });
+    // The user is checked against this process's own data, since a promotion must work without a quorum.
     service::access::require_root_locally(&**member, call, &user, password).await.map_err(status::of)?;
     let response = server::promote(
         member,
@@ -195,6 +196,7 @@ pub(crate) async fn history(
     }
     let store = member.store().clone();
     let read = move || {
+        // The most bytes of records to read, or None to read no values.
         let records = with_values.then_some(RESPONSE_BYTES);
         store.versions(&VersionsQuery { key: &key, before, limit: self::limit(limit), records })
     };
@@ -219,6 +221,8 @@ pub(crate) async fn history(
     })
 }
 
+/// Finds the revision that was current at a time, or the time at which a revision was written. The request
+/// sets one of the two, and leaves the other 0.
 pub(crate) async fn moment(
     member: &Member,
     _: &Call,

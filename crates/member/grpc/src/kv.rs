@@ -36,12 +36,14 @@ pub(crate) async fn range(
     let header = member.header(revision);
     // The fields that follow the records.
     let tail = move || RangeResponse { more, count, ..RangeResponse::default() };
+    // The extent is the number of records and their encoded size.
     let (_, bytes) = selection.extent();
     let length = delimited_length(header.encoded_len()) + bytes + tail().encoded_len();
     call.record(|details| details.bytes = length);
     let write = move |selection: &mut Selection| {
         let records = &selection.selected.records;
         RpcOutput::written(length, |buffer| {
+            // Field 1 is the header.
             write_delimited(1, header.encoded_len(), buffer);
             header.encode_raw(buffer);
             let prefix = |length, buffer: &mut _| write_delimited(KVS, length, buffer);
@@ -51,6 +53,8 @@ pub(crate) async fn range(
         })
     };
     let output = if bytes <= SHORT_RESPONSE {
+        // The records are first read on this thread. If that would wait for the disk, `repeat` reads them on
+        // another thread.
         let repeat = |selection| Flow::of(&**member, call, &request.key).read_disk(bytes, selection, write);
         let written = Reads::of(&**member).choose(selection, write, repeat).await;
         written.map_err(status::of).and_then(|(output, _)| output)

@@ -52,15 +52,17 @@ pub(crate) async fn require(member: &Member, method: Option<Method>) -> Result<(
     if member.raft().leader() != 0 && refusal.is_none() {
         return Ok(());
     }
+    // If there is a leader, only a stall can refuse the call.
     let Some(since) = member.leadership.leaderless_since() else { return refusal.map_or(Ok(()), Err) };
     let left = (since + member.config().duties.election_timeout).saturating_sub(member.now());
-    let follows = async {
+    // Completes once this member is not stalled and has a leader.
+    let has_leader = async {
         if refusal.is_some() {
             member.leadership.wait_for_stalled(false).await;
         }
         member.leadership.wait_for_leader().await;
     };
-    Box::pin(tokio::time::timeout(left, follows)).await.map_err(|_| Etcd::NoLeader)
+    Box::pin(tokio::time::timeout(left, has_leader)).await.map_err(|_| Etcd::NoLeader)
 }
 
 /// Closes the streams that require a leader, when the member has had no leader for too long or is stalled.

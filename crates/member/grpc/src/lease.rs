@@ -36,6 +36,7 @@ pub(crate) fn keep_alive(
     messages: Messages,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send {
     let sent = messages.sent.clone();
+    // Only under `cairn dev`: tracks this stream's leases, so that a forced expiry is reported at once.
     let renewer = member.config().switches.as_ref().map(|dev| dev.register_renewer());
     let recorder = renewer.clone();
     let requests = requests.map(move |request| {

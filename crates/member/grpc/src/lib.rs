@@ -26,7 +26,20 @@
 //! - A *folder* is a key prefix that ends with a separator. A *tenant* is a prefix with its own quota. A
 //!   client's *floor* is the revision up to which history counts as compacted for it, although the store may
 //!   keep more.
-//! - A *problem* is a named condition that `cairn status` reports, with the operator's next step.
+//! - A *problem* is a named condition that `cairn status` reports, with the operator's next step. A problem's
+//!   `with` sets its whole text, `advise` appends the default next step to a fact, `instead` replaces that
+//!   step, `run` names a command, `about` names the subject, and `by_setting` adds where flags are changed.
+//! - The *outline* of a response is the response without its records.
+//! - `Flow::of` gets the call's key, which decides its priority; `b""` means that it has none. A flow that is
+//!   *started* belongs to work that has begun, which the budget may delay but does not refuse. To *settle* a
+//!   permit is to correct it to the size that is really used.
+//! - The *gate* of a process refuses requests for keys while it is *closed*. A *fence* makes a cluster refuse
+//!   writes, because a replica is being promoted to replace it.
+//! - *Kept history* is history that clients have compacted, but that `--keep-history` retains. A cluster's
+//!   `tenancy` holds its tenants and floors. The *time index* maps revisions to the times of their writes.
+//! - `config().duties` has the member's name, URLs, timeouts and other settings of its background tasks.
+//!   `member.header(0)` is a response header with the current revision. `server::report` runs a function on a
+//!   thread that may block.
 //!
 //! # Modules
 //!

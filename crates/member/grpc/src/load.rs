@@ -102,7 +102,8 @@ impl Counts {
         }
     }
 
-    /// Adds to an outcome the single read or write as which a call without keys is counted.
+    /// The counts of a call without keys, which counts as one read or one write. `self` comes from
+    /// [`Counts::of_outcome`].
     pub(crate) fn without_keys(self, is_write: bool, bytes: usize) -> Self {
         let writes = u64::from(is_write);
         Self { reads: 1 - writes, writes, bytes: bytes as u64, ..self }
@@ -140,7 +141,9 @@ pub(crate) struct Load {
 }
 
 struct State {
+    /// The current slice.
     now: Slice,
+    /// The previous slice.
     before: Slice,
     curves: Curves,
     /// The tracked prefixes, the most recently requested last.
@@ -191,6 +194,7 @@ pub(crate) struct Slot {
     name: Vec<u8>,
     /// The heaviest keys of the current slice and of the one before.
     keys: [Heaviest; 2],
+    /// The durations of unary calls.
     times: Times,
     /// A copy of [`State::tracked`].
     tracked: Vec<Tracked>,
@@ -221,6 +225,7 @@ impl Load {
 
     /// Counts in the table of this thread.
     pub(crate) fn slot(&self, count: impl FnOnce(&mut Slot)) {
+        // Each thread gets the next free number at its first call, which selects its table.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
             static NUMBER: Cell<usize> = const { Cell::new(usize::MAX) };

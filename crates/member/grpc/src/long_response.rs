@@ -40,6 +40,7 @@ const MAX_AT_ONCE: usize = 64 << 20;
 /// Reading this many bytes costs about as much as visiting one key.
 const BYTES_PER_KEY: usize = 100;
 
+/// A microsecond of reading costs about as much as visiting this many keys.
 const KEYS_PER_MICROSECOND: usize = 20;
 
 /// Reading a record costs about as much as visiting this many keys.
@@ -70,6 +71,7 @@ pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 pub(crate) struct LongResponse {
     sections: Sections,
     flow: Flow,
+    /// The memory of the record lists, and the mark that the connection has a long response open.
     _lists: (Permit, OpenList),
     /// The memory for the whole message, if that is read as a single part.
     whole: Option<Permit>,
@@ -77,10 +79,14 @@ pub(crate) struct LongResponse {
     short: Option<(Bytes, Permit)>,
     /// The bytes of the longest record, by which a part may exceed its size.
     record: usize,
+    /// Whether the response is small enough to be read on the connection's thread.
     is_read_here: bool,
+    /// Whether the message is completed with padding if a read fails midway.
     pads: bool,
     pub(crate) on_read: Option<OnRead>,
+    /// The time spent reading all parts so far.
     took: Duration,
+    /// The time spent reading the last part.
     last_part: Duration,
     /// The bytes of the last part that are not sent yet.
     read: Bytes,
@@ -97,6 +103,7 @@ impl LongResponse {
     ) -> Result<LongResponse, Status> {
         let mut sections = message.framed()?;
         let length = sections.length();
+        // The memory that the response occupies before any record is read.
         let held =
             sections.encoded_bytes() + sections.lists().map(|list| LIST_BYTES + list.memory()).sum::<usize>();
         let records = sections.lists().map(RecordList::len).sum::<usize>();
@@ -206,6 +213,8 @@ impl LongResponse {
             }
             let most = left.min(PART + self.record);
             let least = left.min(SMALL_PART + self.record);
+            // Reads the whole message if its memory is reserved, else a normal part if memory is spare, else
+            // a small part after waiting.
             let (permit, part) = if let Some(permit) = self.whole.take() {
                 (permit, left)
             } else if let Some(permit) = self.flow.try_spare(Resource::Parts, most) {
@@ -243,6 +252,8 @@ impl LongResponse {
         }
         let reads = self.flow.reads();
         let flow = self.flow.clone();
+        // The part is first read without waiting for the disk. If that fails, `repeat` continues on a thread
+        // for disk reads.
         let repeat = move |mut sections: Sections| {
             let bytes = if bytes == PART { DISK_PART } else { bytes };
             sections.shrink();

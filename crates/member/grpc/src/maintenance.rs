@@ -51,7 +51,7 @@ async fn hash_in_turn<T: Send + 'static>(
         .map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Counts a call that may wait for a background thread.
+/// Admits a call that may wait for a background thread. It counts as in flight until the result is dropped.
 fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
@@ -70,6 +70,8 @@ async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
     tokio::time::timeout(limit, member.read_index()).await.ok()?.ok()?;
     let raft = member.raft();
     let peers = member.peers();
+    // The random number that identifies the leader's process, by which the client can tell two clusters with
+    // the same IDs apart.
     let leader = if raft.is_leader() { Some(peers.process()) } else { peers.process_of(raft.leader()) };
     let is_root = service::access::is_root(member, call);
     member.damage().is_none().then_some(Confirmation { leader_process: leader.unwrap_or(0), is_root })
@@ -111,6 +113,7 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
             target_version: downgrade.target_version,
         }),
     });
+    // A tenant's user sees the tenant's size and quota in place of the database's.
     if let Some((size, quota)) = service::tenants::usage_of_caller(member, call) {
         let own = response.get_mut();
         (own.db_size, own.db_size_in_use, own.db_size_quota) = (size as i64, size as i64, quota as i64);
@@ -157,6 +160,7 @@ pub(crate) async fn defragment(
     let failed = |error: &dyn Display| Status::internal(error.to_string());
     // If the work lasts too long, the call succeeds shortly before its deadline, because clients treat a
     // timeout as a failed defragmentation.
+    // A fifth of the time is left for the response.
     let time_allowed = time_allowed.map_or(Duration::MAX, |time_allowed| time_allowed.mul_f64(0.8));
     match tokio::time::timeout(time_allowed, work).await {
         Ok(done) => {
@@ -228,6 +232,7 @@ pub(crate) async fn snapshot(
     let user = call.observer.as_ref().map(|observer| observer.client().1).unwrap_or_default();
     tracing::info!(user, "remote-addr" = call.remote(), "a client downloads a snapshot");
     let responses = ReceiverStream::new(pieces).map(move |piece| {
+        // The caller may lose the role root during the download.
         caller.check_again(&*member).map_err(status::of)?;
         let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;
         call.record(|details| details.bytes += bytes.len());

@@ -83,6 +83,7 @@ pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
 pub(crate) enum RpcOutput {
     /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
     Message(Bytes),
+    /// Like `Message`, with headers for the response.
     WithMetadata(Bytes, Box<HeaderMap>),
     /// Responses that are framed already.
     Body(Body),

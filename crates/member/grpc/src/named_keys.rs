@@ -37,6 +37,8 @@ pub(crate) fn finder(method: Method) -> Option<fn(Bytes) -> Option<KeyOperation>
             }
         };
     }
+    // Each row has a method, the kind of its operation, and its key and range end. `Named` means that the
+    // request only names these keys, as a permission does.
     finders! {
         Method::Usage => Range, |request: UsageRequest| prefix(request.prefix);
         Method::Largest => Range, |request: LargestRequest| prefix(request.prefix);

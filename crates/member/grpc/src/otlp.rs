@@ -16,15 +16,15 @@ use tonic_prost::ProstCodec;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// The most spans in a batch. `DELAY` is the time between two batches, and `LIMIT` the timeout of the
-/// collector's response. All three are the numbers of Go's exporter.
+/// The most spans in a batch. `BATCH_INTERVAL` is the time between two batches, and `RESPONSE_TIMEOUT` the
+/// timeout of the collector's response. All three are the numbers of Go's exporter.
 const BATCH: usize = 512;
-const DELAY: Duration = Duration::from_secs(5);
-const LIMIT: Duration = Duration::from_secs(10);
+const BATCH_INTERVAL: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a batch is sent to a collector that is reachable but does not accept it. That is a minute, as
 /// with Go's exporter.
-const TRIES: u32 = 12;
+const MAX_ATTEMPTS: u32 = 12;
 
 /// How long a member that stops waits for the last batch.
 const FINAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,8 +44,8 @@ pub(crate) fn start(
             (Ok(runtime), Ok(endpoint)) => {
                 runtime.block_on(async {
                     // Connects with the first batch, and again after the connection was lost.
-                    let collector = Grpc::new(endpoint.connect_timeout(LIMIT).connect_lazy());
-                    Exporter { collector, resource, held: Vec::new(), is_retrying: false, refusals: 0 }
+                    let collector = Grpc::new(endpoint.connect_timeout(RESPONSE_TIMEOUT).connect_lazy());
+                    Exporter { collector, resource, batch: Vec::new(), is_retrying: false, refusals: 0 }
                         .run(spans, stopping)
                         .await;
                 });
@@ -63,27 +63,27 @@ struct Exporter {
     collector: Grpc<Channel>,
     resource: Vec<KeyValue>,
     /// The next batch.
-    held: Vec<Span>,
-    /// Whether the last attempt has failed in a way that may be temporary, so that `held` is sent again.
+    batch: Vec<Span>,
+    /// Whether the last attempt has failed in a way that may be temporary, so that `batch` is sent again.
     is_retrying: bool,
-    /// How often `held` was sent and not accepted.
+    /// How often `batch` was sent and not accepted.
     refusals: u32,
 }
 
 impl Exporter {
     async fn run(mut self, mut spans: Receiver<Span>, stopping: impl Future<Output = ()>) {
         let mut stopping = std::pin::pin!(stopping);
-        let mut tick = interval(DELAY);
+        let mut tick = interval(BATCH_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let room = BATCH - self.held.len();
+            let room = BATCH - self.batch.len();
             tokio::select! {
-                taken = spans.recv_many(&mut self.held, room), if room > 0 => {
+                taken = spans.recv_many(&mut self.batch, room), if room > 0 => {
                     if taken == 0 {
                         // All senders are gone.
                         break;
                     }
-                    if self.held.len() == BATCH && !self.is_retrying {
+                    if self.batch.len() == BATCH && !self.is_retrying {
                         self.send().await;
                     }
                 }
@@ -92,29 +92,30 @@ impl Exporter {
             }
         }
         while let Ok(span) = spans.try_recv() {
-            self.held.push(span);
+            self.batch.push(span);
         }
         let _ = timeout(FINAL_TIMEOUT, self.send()).await;
     }
 
     async fn send(&mut self) {
-        if self.held.is_empty() {
+        if self.batch.is_empty() {
             return;
         }
         let scope = Scope { name: "cairn".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
-        let spans = ScopeSpans { scope: Some(scope), spans: self.held.clone() };
+        let spans = ScopeSpans { scope: Some(scope), spans: self.batch.clone() };
         let resource = Some(Resource { attributes: self.resource.clone() });
         let message = Export { resource_spans: vec![ResourceSpans { resource, scope_spans: vec![spans] }] };
-        let sent = timeout(LIMIT, self.export(message)).await;
+        let sent = timeout(RESPONSE_TIMEOUT, self.export(message)).await;
         let failure = sent
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("the collector did not respond in time")))
             .err();
-        // Any failure after connecting may be caused by this batch, so it counts.
+        // Any failure after connecting may be caused by this batch, so it counts toward the limit of
+        // [`MAX_ATTEMPTS`].
         self.refusals += u32::from(failure.as_ref().is_some_and(|status| !is_unreachable(status)));
-        let again = failure.as_ref().is_some_and(may_succeed_later) && self.refusals < TRIES;
+        let again = failure.as_ref().is_some_and(may_succeed_later) && self.refusals < MAX_ATTEMPTS;
         let was_retrying = std::mem::replace(&mut self.is_retrying, again);
         if !self.is_retrying {
-            self.held.clear();
+            self.batch.clear();
             self.refusals = 0;
         }
         match failure {

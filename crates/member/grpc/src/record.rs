@@ -119,8 +119,8 @@ impl CallRecord {
         self.observers().load.slot(|slot| slot.add(self.who(&details.user), folder, counts));
     }
 
-    /// Counts a sample of a response's events under their keys. `has_folder` is whether [`CallRecord::count`]
-    /// gets their folder.
+    /// Counts a sample of a watch response's events under their keys. `has_folder` is true if the caller also
+    /// passes the events' folder to [`CallRecord::count`], so that it is not counted here again.
     pub(crate) fn count_keys(&self, frame: &watch::Frame, has_folder: bool) {
         let load = &self.observers().load;
         let mut keys = None;
@@ -146,6 +146,7 @@ impl CallRecord {
             Counts::of_outcome(!matches!(code, Code::Ok | Code::Cancelled), is_timed.then_some(took));
         self.caller.identify(&details.user);
         self.observers().load.slot(|slot| {
+            // An operation whose key is used very often, if there is one.
             let frequent = if details.operations.is_empty() {
                 slot.add(
                     who,
@@ -219,6 +220,8 @@ impl CallRecord {
         }
     }
 
+    /// Whether the access log records this call. Below the level `All`, it records writes, snapshots, backups
+    /// and wrong passwords.
     fn is_wanted(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
         level == AccessLevel::All
             || matches!(self.caller.method, Method::Snapshot | Method::BackUp)
@@ -277,6 +280,7 @@ impl CallObserver for CallRecord {
             trace.add_step(event, Instant::now() - self.member().now());
         }
         match *event {
+            // A nested request is one that a call such as Lock makes internally.
             _ if is_nested => {}
             RequestEvent::Executed { op, entry, began, applying, reply } => {
                 let mut details = self.details();
@@ -324,6 +328,7 @@ impl Observer for CallRecord {
         if let Some(trace) = self.trace.as_ref().filter(|_| is_unary) {
             trace.end(code as i64);
         }
+        // A long response is still being sent, and is counted when the record is dropped.
         if details.sending == Sending::AtOnce {
             self.account(&details, code, headers, took);
         }

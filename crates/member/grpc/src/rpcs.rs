@@ -26,6 +26,7 @@ macro_rules! to_the_end {
         let member = Arc::clone($member);
         let mut call = $call.clone();
         let request = $request;
+        // The guard is dropped when the client cancels, which shows the work that its caller is gone.
         let _caller = call.link.insert(service::CallerLink::default()).guard();
         let work = Box::pin(async move { $function(&*member, &call, request).await });
         cancel::to_the_end(work, || $record.details().must_finish).await
@@ -58,6 +59,8 @@ pub(crate) async fn call(
     }
     match call.method {
         Method::Range => kv::range(shared, call, record, requests.into_one()?).await,
+        // A put with `ignore_value` must read the old value, which may be large. A *free* request is one that
+        // is too cheap to need a turn.
         Method::Put => kv_write!(service::kv::put, |put: &PutRequest| !put.ignore_value),
         Method::DeleteRange => kv_write!(service::kv::delete_range, cost::is_free_delete),
         Method::Txn => {
@@ -83,10 +86,12 @@ const PAGE_BYTES: usize = 4 << 20;
 /// The memory to reserve for the response before an RPC starts, according to its entry in the method table.
 fn response_bytes(member: &server::Member, method: Method, requests: &RequestMessages) -> usize {
     match (method.response_size(), requests) {
+        // A response with a cursor reserves the memory of each part by itself.
         (ResponseSize::Short | ResponseSize::Cursor, _) => 0,
         (ResponseSize::Names, RequestMessages::One(request)) => {
             let role = (method == Method::RoleGet)
                 .then(|| AuthRoleGetRequest::decode(request.clone()).unwrap_or_default().role);
+            // The list of names exists twice: as a message, and encoded.
             2 * service::ServiceHost::shared(member).auth.read(|store| store.list_bytes(role.as_deref()))
         }
         (ResponseSize::Page | ResponseSize::Names, _) => PAGE_BYTES,

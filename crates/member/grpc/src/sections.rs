@@ -142,6 +142,8 @@ impl Sections {
                         && let Err(error) = list.write(part.clone(), out, prefix)
                     {
                         out.truncate(start);
+                        // An uncached record is no failure: the caller repeats the read on a thread that may
+                        // wait for the disk.
                         if !self.pads || error.is_uncached() {
                             return Err(error);
                         }
@@ -178,6 +180,7 @@ impl Sections {
         }
     }
 
+    /// Appends `other`.
     fn then(mut self, mut other: Sections) -> Sections {
         self.sections.append(&mut other.sections);
         self.length += other.length;
@@ -193,6 +196,7 @@ struct Slots<'a> {
 }
 
 impl Slots<'_> {
+    /// The records of the next slot, each as a field with this number.
     fn records(&mut self, field: u8) -> Sections {
         let slot = self.next;
         self.next += 1;
@@ -224,6 +228,7 @@ impl Slots<'_> {
     fn txn(&mut self, txn: &TxnResponse) -> Sections {
         let before = TxnResponse { header: txn.header, succeeded: txn.succeeded, responses: Vec::new() };
         txn.responses.iter().fold(Sections::encoded(before.encode_to_vec()), |all, op| {
+            // The numbers are those of the fields of `ResponseOp`.
             let op = match &op.response {
                 Some(Response::ResponseRange(range)) => self.range(range).nested(1),
                 Some(Response::ResponsePut(put)) => self.put(put).nested(2),

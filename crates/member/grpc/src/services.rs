@@ -52,6 +52,8 @@ struct IncomingRpc<'a> {
     headers: &'a HeaderMap,
     began: Instant,
     deadline: Option<Instant>,
+    /// Whether the budget has no room for the responses that this client has not read. A unary call is then
+    /// refused.
     is_backlogged: bool,
     /// The requests, until `dispatch` moves them out to read them.
     input: Option<RpcInput>,
@@ -114,6 +116,8 @@ impl Services {
         connection: &dyn Fn() -> Extensions,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
         let http::request::Parts { uri, headers, .. } = &request.head.parts;
+        // `derived` computes a value once and caches it with the request's headers. `serve_grpc` reads it
+        // from there.
         request.head.derived(|| match Method::from_path(uri.path()) {
             Some(method) => Route::Listed(Arc::new(Caller::new(&self.0, method, headers, &connection()))),
             None => Route::Unlisted(Arc::clone(&self.0)),
@@ -191,6 +195,7 @@ impl Handlers {
         let method = rpc.caller.method;
         let is_grpc = matches!(rpc.input, Some(RpcInput::Grpc(_)));
         let mut counted = caller.counters.start(rpc.began, rpc.deadline);
+        // Counts the request for `cairn clients`.
         caller.listed.iter().for_each(|listed| listed.count_request());
         let trace = self.tracer.as_ref().and_then(|tracer| tracer.begin(method.path(), rpc.headers));
         let record = Arc::new(CallRecord::new(Arc::clone(caller), self.member.time_of(rpc.began), trace));
@@ -265,6 +270,7 @@ impl Handlers {
                 "this is a replica: send this request to a member of the cluster",
             ));
         }
+        // After a promoted replica has replaced this cluster, a watch here would never get an event.
         if matches!(call.method, Method::Watch | Method::Observe) && server::is_superseded(member) {
             return Err(status::of(apply::Rejection::Fenced));
         }
@@ -299,6 +305,7 @@ impl Handlers {
         if let (Some(find), RequestMessages::One(request)) = (find_keys, &requests) {
             call.record(|details| details.named = find(request.clone()).into_iter().collect());
         }
+        // Returns a refusal that was delayed for the access log.
         admitted?;
         rpcs::call(self, call, record, requests).await
     }

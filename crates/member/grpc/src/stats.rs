@@ -11,6 +11,7 @@ use transport::calls::{Stats, length};
 /// has no statistics for.
 pub(crate) fn of_entry(data: &[u8], response: Option<&Body>) -> Option<Stats> {
     let request = InternalRaftRequest::decode(data).ok()?;
+    // `length` converts a size to the `i64` of the statistics.
     let response_size = response.map_or(0, |body| length(body.size()));
     let (request_count, request_size, response_count, content) = if let Some(put) = &request.put {
         (1, put.encoded_len(), 0, loggable::put(put))
@@ -43,6 +44,7 @@ pub(crate) fn of_range(request: &RangeRequest, response: Option<(i64, usize)>) -
 
 /// The statistics of a transaction.
 pub(crate) fn of_txn(request: &TxnRequest, response: Option<&Body>) -> Stats {
+    // Without a response, the failure branch is counted.
     let branch = match response.map(Body::outline) {
         Some(Body::Txn(response)) if response.succeeded => &request.success,
         _ => &request.failure,

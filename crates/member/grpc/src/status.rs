@@ -9,6 +9,8 @@ pub(crate) fn of(error: impl Into<service::Error>) -> Status {
     let error = error.into();
     let (code, text) = error.client_error();
     let mut status = Status::new(Code::from_i32(code.number()), text);
+    // Some errors have a generic text, so that etcd's clients retry at another member. The real reason then
+    // goes into a header.
     if let Some(reason) = error.reason_for_retry_elsewhere()
         && let Ok(reason) = reason.parse()
     {

@@ -28,12 +28,17 @@ const FIRST_CHUNK: i64 = 10;
 /// The state of a stream between two chunks.
 struct Progress {
     member: Arc<Member>,
+    /// The caller's permission, which is checked again for each chunk.
     caller: LongCall,
     call: Call,
     flow: Flow,
+    /// The request for the next chunk. Its key and its limit change after each chunk.
     request: RangeRequest,
+    /// The most keys of the whole stream.
     limit: i64,
+    /// The number of keys in the chunks so far.
     sent: i64,
+    /// The revision of the first chunk, or 0 before it.
     revision: i64,
     done: bool,
 }
@@ -66,6 +71,7 @@ impl Progress {
             }
         }
         self.caller.check_again(member).map_err(status::of)?;
+        // The intended size of a chunk in bytes.
         let target = self.member.config().max_request_bytes;
         if is_divisible(&self.request) && shorten(&mut chunk, target) {
             self.request.limit = chunk.records.len() as i64;
@@ -79,18 +85,20 @@ impl Progress {
             chunk.count += before;
         } else {
             (chunk.more, chunk.count) = (false, 0);
+            // The next chunk begins after this chunk's last key, which has to be read from the store.
             let read_last = move |chunk: &mut Selected| chunk.records.read(keys.saturating_sub(1)..keys);
             let last;
             (last, chunk) = flow.read_rows(0, chunk, read_last).await.map_err(status::of)?;
             if let Some(last) = last.map_err(status::store)?.last() {
-                self.request.key = after(&last.key());
+                self.request.key = key_after(&last.key());
             }
         }
         let header = self.done.then(|| self.member.header(self.revision));
         let message = Sections::of(&range::long_body(chunk, header));
         let size = message.length();
         self.call.record(|details| details.bytes += size);
-        self.request.limit = adjusted(self.request.limit, size, target).min(self.limit - self.sent).max(1);
+        self.request.limit =
+            next_chunk_limit(self.request.limit, size, target).min(self.limit - self.sent).max(1);
         let flow = self.flow.clone();
         self.flow = flow.clone().started();
         LongResponse::admit(message.nested(RANGE_RESPONSE), flow, permit).await
@@ -117,7 +125,7 @@ fn shorten(chunk: &mut Selected, target: usize) -> bool {
 }
 
 /// The smallest key that is greater than `key`.
-fn after(key: &Bytes) -> Bytes {
+fn key_after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);
@@ -125,7 +133,7 @@ fn after(key: &Bytes) -> Bytes {
 }
 
 /// The limit of the next chunk: twice or half as many keys if this one was far from the target size.
-fn adjusted(limit: i64, size: usize, target: usize) -> i64 {
+fn next_chunk_limit(limit: i64, size: usize, target: usize) -> i64 {
     if size < target / 2 {
         limit.saturating_mul(2)
     } else if size > target.saturating_mul(2) {
@@ -155,9 +163,9 @@ mod tests {
 
     #[test]
     fn chunks_grow_and_shrink_towards_the_target() {
-        assert_eq!(adjusted(10, 10, 100), 20);
-        assert_eq!(adjusted(10, 60, 100), 10);
-        assert_eq!(adjusted(10, 201, 100), 5);
-        assert_eq!(adjusted(1, 1_000, 100), 1);
+        assert_eq!(next_chunk_limit(10, 10, 100), 20);
+        assert_eq!(next_chunk_limit(10, 60, 100), 10);
+        assert_eq!(next_chunk_limit(10, 201, 100), 5);
+        assert_eq!(next_chunk_limit(1, 1_000, 100), 1);
     }
 }

@@ -100,6 +100,7 @@ struct TracedCall {
     span: u64,
     /// The service and the method.
     name: String,
+    /// When the call began. `at` is the same moment on the wall clock.
     began: Instant,
     at: SystemTime,
 }
@@ -185,6 +186,7 @@ impl Trace {
             }
             _ => return,
         };
+        // The ends of the read round, of the permission check and of the read.
         let ends = [steps.agreed, steps.permitted, steps.read].map(|end| epoch + end);
         let events: Vec<_> = server::READ_STEPS.into_iter().zip(ends).collect();
         self.part(name, epoch + steps.began, attributes, &events, error.map(ToString::to_string).as_deref());
@@ -216,6 +218,7 @@ impl Trace {
 }
 
 impl TracedCall {
+    /// Converts an instant to nanoseconds since 1970.
     fn nanos(&self, at: Instant) -> u64 {
         let since = at.saturating_duration_since(self.began);
         let at = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO) + since;

@@ -40,13 +40,16 @@ pub(crate) struct WatchFrames {
     folder: WatchedFolder,
     /// Events that were sent and are not counted yet, and their bytes.
     uncounted: Counts,
+    /// None once the client has closed its side of the stream.
     requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
     watchers: WatchStream,
+    /// Keeps the stream listed in `cairn clients`.
     _listed: Option<server::WatchRegistration>,
     /// The memory of the watchers.
     memory: admission::Permit,
     /// Ends the stream on request of `cairn dev`.
     cut: Option<Arc<server::controls::WatchCut>>,
+    /// The metrics of received and sent messages.
     messages: Messages,
     /// The last response, and when it was returned. It counts as sent when the next one is polled for.
     last_sent: Option<(Instant, Kind)>,
@@ -68,6 +71,7 @@ impl WatchedFolder {
     /// The folder of a watcher's keys.
     fn of(create: &WatchCreateRequest) -> WatchedFolder {
         let folder = load::folder(&create.key);
+        // The range end `\\0` means all following keys.
         let ends_within = || create.range_end[..] != [0] && create.range_end <= prefix_end(folder);
         match create.range_end.is_empty() || load::has_no_subfolders(folder) && ends_within() {
             true => WatchedFolder::One(folder.into()),
@@ -247,6 +251,7 @@ impl WatchFrames {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.watchers.with(|hub, stream, revision| hub.cancel(stream, cancel.watch_id, revision));
                 let bytes = self.watchers.with(|hub, stream, _| hub.watcher_bytes(stream));
+                // Shrinks the reservation to the remaining watchers.
                 self.flow().hold_watchers(&mut self.memory, bytes);
             }
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -274,6 +279,7 @@ impl WatchFrames {
             return Poll::Ready(Ok(Next::Yield));
         }
         let store = self.member.store();
+        // The lock keeps the hub unchanged between the checks below and the poll.
         let lock = self.watchers.lock();
         let (measurement, is_catch_up_due) =
             self.hub(|hub, stream| (Measurement::due(hub, stream, store), hub.is_catch_up_due(stream)));
@@ -306,6 +312,7 @@ impl WatchFrames {
                 self.handled += 1;
                 Poll::Ready(Ok(Next::Frame(frame)))
             }
+            // The hub ends a stream if the gate is closed or the member stops.
             Poll::Ready(None) => {
                 let refusal = self.member.gate().check(self.call.method).err();
                 Poll::Ready(Err(status::of(refusal.unwrap_or(Etcd::Stopped.into()))))

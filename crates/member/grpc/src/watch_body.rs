@@ -87,6 +87,7 @@ struct Encoder {
     /// The flow for reservations that need no waiting. A reservation that waits gets a new flow, because it
     /// needs the user, who is identified only later.
     flow: Flow,
+    /// The reservation for the current step through history.
     step: Option<Step>,
     /// The unread pieces of a long frame. `rest` has the unsent bytes of the last piece that was read.
     long: Option<Pieces>,
@@ -98,9 +99,12 @@ struct Encoder {
     ready: Bytes,
     starts: VecDeque<usize>,
     taken: usize,
+    /// Detects that the client reads more slowly than events arrive. The stream is then *behind*, and gets
+    /// its events in batches.
     lag: Lag,
     /// What has to happen before the next piece.
     pause: Option<Pause>,
+    /// The bytes that were sent since the stream last yielded.
     since_yield: usize,
 }
 
@@ -115,8 +119,11 @@ enum Pause {
     Yield,
     /// The stream is behind, but has sent all its frames. It waits briefly, to gather more events.
     ForEvents,
+    /// The next step needs a reservation.
     ForStep,
+    /// The next step must be read on another thread.
     ForDeferredStep(DeferredStep),
+    /// Another thread must compute the length of a frame with many events.
     ForMeasurement(Measurement),
     /// The next piece of a long frame needs this many bytes.
     ForPiece(usize),
@@ -125,7 +132,7 @@ enum Pause {
     End(Status),
 }
 
-/// Whether a frame is sent whole, in pieces of at most `limit` bytes.
+/// Whether a frame is short enough to be sent within one piece, if a piece has at most `limit` bytes.
 fn is_short(frame: &Frame, limit: usize) -> bool {
     frame.encoded_len() <= limit / 2
 }
@@ -152,6 +159,7 @@ impl Encoder {
         Ok(self.take_ready())
     }
 
+    /// Whether several responses may share one HTTP/2 frame. `waiting` is the number of queued responses.
     fn shares_frames(&self) -> bool {
         let (watchers, waiting) = self.frames.hub(|hub, stream| (hub.watchers(stream), hub.waiting(stream)));
         self.lag.is_behind() || watchers + waiting > CROWDED && self.starts.len() + waiting >= BURST
@@ -257,6 +265,7 @@ impl Encoder {
         };
         permit.settle(size);
         self.frames.hub(|hub, stream| hub.limit_steps(stream, size / STEP_SHARE));
+        // After a quarter of the size has been sent, the next step needs a new reservation.
         self.step = Some(Step { _permit: permit, left: size / 4 });
         Ok(size / STEP_SHARE)
     }
@@ -271,6 +280,7 @@ impl Encoder {
             let chunk;
             (chunk, step) = read.await.map_err(crate::status::of)?;
             if let Some(chunk) = chunk.map_err(unreadable)? {
+                // Hands the events that were read to the stream's watchers.
                 self.frames.hub(|hub, stream| hub.supply(stream, &step, &chunk));
                 return Ok(());
             }
@@ -303,6 +313,7 @@ impl Encoder {
     /// The next piece, which is empty only before a pause.
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Vec<u8>> {
         let mut piece = Vec::new();
+        // The budget is tight while memory is short.
         let limit = if self.flow.is_tight() { SHORT_PIECE } else { PIECE };
         while piece.len() < FULL_PIECE.min(limit / 2) && self.pause.is_none() {
             match self.poll_append(context, &mut piece, limit) {
@@ -333,6 +344,7 @@ impl Encoder {
         if !self.rest.is_empty() {
             piece.extend_from_slice(&self.rest.split_to(self.rest.len().min(limit - piece.len())));
         } else if let Some(long) = &mut self.long {
+            // A piece that allocates memory of its own needs a reservation first.
             if let Some(bytes) = long.next_allocation() {
                 self.pause = Some(Pause::ForPiece(bytes));
                 return Poll::Ready(Ok(()));

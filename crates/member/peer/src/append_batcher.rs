@@ -38,15 +38,15 @@ pub struct AppendBatcher {
     waiting: Option<(Message, Instant)>,
     /// The delayed announcement, and the end of its delay.
     announcement: Option<(Message, Instant)>,
-    /// The time of the last append with entries. `apart` is the time between the last two.
+    /// The time of the last append with entries. `entries_gap` is the time between the last two.
     entries: Option<Instant>,
-    apart: Option<Duration>,
+    entries_gap: Option<Duration>,
     /// True if the peer has made a proposal whose entry was not sent to it yet.
     has_proposed: bool,
     /// Commit indexes that the peer waits for, in order.
     awaited: VecDeque<Index>,
     /// The highest commit index that was sent. It may have been lost.
-    known: Index,
+    sent_commit: Index,
 }
 
 impl AppendBatcher {
@@ -64,11 +64,14 @@ impl AppendBatcher {
         }
         match &message.body {
             Body::Append { prev_index, entries, commit, .. } => {
-                let waits = match entries.last() {
-                    // A peer that is behind needs committed entries at once.
+                let should_delay = match entries.last() {
+                    // If the append begins below the commit index, the peer is behind, and needs the entries
+                    // at once.
                     Some(last) => self.note_entries(last.index, now) && can_defer && prev_index >= commit,
                     None => self.expects_more() && !self.is_awaited(*commit),
                 };
+                // The append is merged into the delayed one and keeps that deadline. If the two do not fit
+                // together, the delayed one is sent first.
                 let (message, until) = match self.waiting.take() {
                     None => (message, now + MAX_DELAY),
                     Some((mut first, until)) => match merge(&mut first, message) {
@@ -79,7 +82,7 @@ impl AppendBatcher {
                         }
                     },
                 };
-                if waits {
+                if should_delay {
                     self.waiting = Some((message, until));
                 } else {
                     self.send(message, ready);
@@ -93,7 +96,7 @@ impl AppendBatcher {
             // A read of the peer waits until this index is applied there.
             Body::ReadIndexResponse { index, .. } => {
                 self.send_waiting(ready);
-                if self.known < *index && self.awaited.back().is_none_or(|last| last < index) {
+                if self.sent_commit < *index && self.awaited.back().is_none_or(|last| last < index) {
                     self.awaited.push_back(*index);
                 }
             }
@@ -104,7 +107,7 @@ impl AppendBatcher {
 
     /// Records an append with entries up to `last`. Returns true if it may be delayed.
     fn note_entries(&mut self, last: Index, now: Instant) -> bool {
-        self.apart = self.entries.map(|before| now.saturating_duration_since(before));
+        self.entries_gap = self.entries.map(|before| now.saturating_duration_since(before));
         self.entries = Some(now);
         // These entries contain the peer's proposal, or the proposal follows soon.
         let has_own = std::mem::take(&mut self.has_proposed);
@@ -142,7 +145,8 @@ impl AppendBatcher {
 
     fn send(&mut self, message: Message, ready: &mut Vec<Message>) {
         if let Some(commit) = commit_of(&message) {
-            self.known = self.known.max(commit);
+            self.sent_commit = self.sent_commit.max(commit);
+            // This message makes a delayed announcement of the same or a lower index unnecessary.
             self.announcement.take_if(|(delayed, _)| commit_of(delayed) <= Some(commit));
             while self.awaited.front().is_some_and(|index| *index <= commit) {
                 self.awaited.pop_front();
@@ -151,10 +155,12 @@ impl AppendBatcher {
         ready.push(message);
     }
 
+    /// Whether appends with entries follow each other so closely that another one is likely soon.
     fn expects_more(&self) -> bool {
-        self.apart.is_some_and(|apart| apart <= MAX_GAP)
+        self.entries_gap.is_some_and(|entries_gap| entries_gap <= MAX_GAP)
     }
 
+    /// Whether `commit` reaches an index that the peer waits for.
     fn is_awaited(&self, commit: Index) -> bool {
         self.awaited.front().is_some_and(|index| *index <= commit)
     }

@@ -13,7 +13,7 @@ pub(crate) const OVER_BUDGET: &str =
 /// The bytes that all bodies may occupy together. A body that is alone may be longer, or it could never be
 /// received.
 pub(crate) struct Budget {
-    most: usize,
+    max_bytes: usize,
     taken: AtomicUsize,
 }
 
@@ -24,8 +24,8 @@ pub(crate) struct Share<'a> {
 }
 
 impl Budget {
-    pub(crate) fn new(most: usize) -> Budget {
-        Budget { most, taken: AtomicUsize::new(0) }
+    pub(crate) fn new(max_bytes: usize) -> Budget {
+        Budget { max_bytes, taken: AtomicUsize::new(0) }
     }
 
     /// An empty share.
@@ -38,8 +38,9 @@ impl Share<'_> {
     /// Reserves more bytes. Returns false, and changes nothing, if the budget has too few left.
     #[must_use]
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
+        // The second condition holds if this share has all reserved bytes, so that its body is alone.
         let more = |taken: usize| {
-            taken.checked_add(bytes).filter(|&sum| sum <= self.budget.most || taken == self.bytes)
+            taken.checked_add(bytes).filter(|&sum| sum <= self.budget.max_bytes || taken == self.bytes)
         };
         let taken = self.budget.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok();
         if taken {

@@ -27,24 +27,25 @@ impl Bound {
 }
 
 /// The size of a message in memory.
-fn weight(message: &Message) -> usize {
-    const FLAT: usize = size_of::<Message>();
+fn memory_size(message: &Message) -> usize {
+    const FIXED_SIZE: usize = size_of::<Message>();
     match &message.body {
         Body::Append { entries, .. } | Body::Propose { entries } => {
-            FLAT + entries.iter().map(Entry::size).sum::<usize>()
+            FIXED_SIZE + entries.iter().map(Entry::size).sum::<usize>()
         }
-        Body::Snapshot(snapshot) => FLAT + snapshot.data.len(),
+        Body::Snapshot(snapshot) => FIXED_SIZE + snapshot.data.len(),
         Body::Heartbeat { context, .. }
         | Body::HeartbeatResponse { context }
         | Body::ReadIndex { context }
-        | Body::ReadIndexResponse { context, .. } => FLAT + context.len(),
-        _ => FLAT,
+        | Body::ReadIndexResponse { context, .. } => FIXED_SIZE + context.len(),
+        _ => FIXED_SIZE,
     }
 }
 
 /// The result of adding a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Push {
+    /// The message is in the queue.
     Taken,
     /// The queue is full, and the message is lost.
     Full,
@@ -76,6 +77,7 @@ struct State {
     generation: u64,
     attached: bool,
     closed: bool,
+    /// Wakes the attached consumer while it waits for messages.
     waker: Option<Waker>,
 }
 
@@ -90,13 +92,14 @@ impl Channel {
         if !state.attached {
             return Push::Detached(message);
         }
-        let weight = weight(&message);
+        let memory_size = memory_size(&message);
         // A message always fits into an empty queue, or the largest could never be sent.
-        let is_full = state.queue.len() >= self.bound.messages || state.bytes + weight > self.bound.bytes;
+        let is_full =
+            state.queue.len() >= self.bound.messages || state.bytes + memory_size > self.bound.bytes;
         if is_full && !state.queue.is_empty() {
             return Push::Full;
         }
-        state.bytes += weight;
+        state.bytes += memory_size;
         state.queue.push_back(message);
         Push::Taken
     }
@@ -165,6 +168,7 @@ impl Channel {
             }
             return Take::Nothing;
         }
+        // If everything fits, swapping the two queues avoids moving each message.
         if state.bytes <= bytes && into.is_empty() {
             std::mem::swap(&mut state.queue, into);
             state.bytes = 0;
@@ -174,7 +178,7 @@ impl Channel {
         while taken < bytes
             && let Some(message) = state.queue.pop_front()
         {
-            taken += weight(&message);
+            taken += memory_size(&message);
             into.push_back(message);
         }
         assert!(taken <= state.bytes, "{taken} bytes taken from a queue of {}", state.bytes);

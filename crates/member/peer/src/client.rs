@@ -33,6 +33,7 @@ const LONGEST: usize = 16 << 20;
 /// waits for the next request. The peer's timer starts once it has written the response, which on a slow link
 /// is long before the response arrives.
 const IDLE: Duration = Duration::from_secs(8);
+// `HEAD` is the time for which the peer port waits for the head of the next request.
 const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 
 /// How long a peer may read nothing of a request.
@@ -170,6 +171,7 @@ pub async fn requires_signatures(
     Ok(step(limit, drive_with(driver, requests.requires_signatures())).await??)
 }
 
+/// Runs one step of a request within `limit`.
 async fn step<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, ClientError> {
     tokio::time::timeout(limit, step).await.map_err(|_| ClientError::TimedOut)
 }
@@ -198,6 +200,7 @@ fn exchange(
     Box::pin(async move {
         let send = async |requests: &mut Requests| {
             let (head, body) = request.clone().into_parts();
+            // If the request names its receiver, a signed request fails when another member has this address.
             requests.expect(head.extensions.get::<To>().map(|to| to.0));
             requests.send(head.method, &head.uri.to_string(), head.headers, Content::Whole(body)).await
         };
@@ -213,11 +216,14 @@ fn exchange(
         let (mut requests, response) = match (kept, response) {
             (Some(requests), Some(response)) => (requests, response?),
             _ => {
+                // Dialling needs no limit of its own, since `step` limits it.
                 let limits = (Duration::MAX, WRITE_TIMEOUT);
                 let (mut requests, driver) =
                     step(limit, Requests::connect(&key.2, credentials, limits)).await??;
                 // The driver exits when `requests` is dropped.
                 tokio::spawn(async move { drop(driver.await) });
+                // The handshake of the cluster secret is a step of its own, with its own time limit. Open
+                // paths need no signature, and so no handshake.
                 if !paths::is_open(request.uri().path()) {
                     step(limit, requests.trusted_peer()).await??;
                 }

@@ -77,7 +77,7 @@ impl Address {
             };
         }
         let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
-        let (is_secure, usual) = match uri.scheme_str() {
+        let (is_secure, default_port) = match uri.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
             _ => return Err(format!("{url}: the scheme must be http, https, unix or unixs")),
@@ -86,7 +86,7 @@ impl Address {
         let host = authority.ok_or_else(|| format!("{url}: the URL has no host"))?;
         // An IPv6 address has brackets in a URL, but the resolver expects none.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(Address { is_secure, place: Place::Network(host, uri.port_u16().unwrap_or(usual)) })
+        Ok(Address { is_secure, place: Place::Network(host, uri.port_u16().unwrap_or(default_port)) })
     }
 
     /// The inverse of [`Address::of`].
@@ -123,10 +123,11 @@ pub(crate) async fn dial(address: &Address, tls: &tls::Client, limit: Duration) 
     if !address.is_secure {
         return Ok(Stream::Plain(socket));
     }
-    let proved = timeout(HANDSHAKE, tls.connect(socket, address.host())).await;
-    proved.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    let secured = timeout(HANDSHAKE, tls.connect(socket, address.host())).await;
+    secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
+/// Opens a TCP or Unix socket, without TLS.
 async fn socket(place: &Place, limit: Duration) -> io::Result<Socket> {
     match place {
         Place::Network(..) => {
@@ -179,7 +180,7 @@ pub(crate) struct PeerStream {
     /// The deadline of the write that is blocked, if any.
     until: Option<Pin<Box<Sleep>>>,
     /// When delayed acknowledgements were last enabled, or when the connection became busy.
-    asked: Instant,
+    ack_delayed_at: Instant,
     /// When the connection was last read.
     read: Instant,
 }
@@ -187,9 +188,10 @@ pub(crate) struct PeerStream {
 impl PeerStream {
     pub(crate) fn new(inner: Stream, limit: impl Fn() -> Duration + Send + Sync + 'static) -> PeerStream {
         let now = Instant::now();
-        PeerStream { inner, limit: Box::new(limit), until: None, asked: now, read: now }
+        PeerStream { inner, limit: Box::new(limit), until: None, ack_delayed_at: now, read: now }
     }
 
+    /// Polls a write operation, and fails it once it has been blocked for the time limit.
     fn write<R>(
         &mut self,
         context: &mut Context<'_>,
@@ -216,10 +218,12 @@ impl AsyncRead for PeerStream {
     ) -> Poll<io::Result<()>> {
         let read = std::task::ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
         let now = Instant::now();
+        // On an idle connection, the interval only starts again. On a busy one, delayed acknowledgements are
+        // enabled once in each interval.
         if now - self.read >= DELAYED_ACK_INTERVAL {
-            self.asked = now;
-        } else if now - self.asked >= DELAYED_ACK_INTERVAL {
-            self.asked = now;
+            self.ack_delayed_at = now;
+        } else if now - self.ack_delayed_at >= DELAYED_ACK_INTERVAL {
+            self.ack_delayed_at = now;
             self.inner.acknowledge_late();
         }
         self.read = now;

@@ -27,7 +27,9 @@ const LONGEST_HANDSHAKE: usize = 4096;
 
 /// The body of a request.
 pub(crate) enum Content {
+    /// A body that is complete in memory.
     Whole(Bytes),
+    /// A snapshot, which is streamed.
     Database(Box<Sent>),
 }
 
@@ -86,7 +88,7 @@ pub(crate) struct Requests {
     address: Address,
     secret: Secret,
     /// The result of the handshake, which precedes the first request that has to be signed.
-    host: Option<Responder>,
+    responder: Option<Responder>,
     /// The member that must be at the other end, if that is known.
     expected: Option<u64>,
 }
@@ -102,7 +104,7 @@ impl Requests {
         let stream = TokioIo::new(PeerStream::new(stream, move || limits.1));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         let secret = secret.cloned().unwrap_or_default();
-        Ok((Requests { sender, address: address.clone(), secret, host: None, expected: None }, driver))
+        Ok((Requests { sender, address: address.clone(), secret, responder: None, expected: None }, driver))
     }
 
     /// Sends signed requests only to the member `id`. Another member may have its address by now.
@@ -135,21 +137,23 @@ impl Requests {
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|_| invalid(path))?;
         *request.headers_mut() = headers;
+        // Open paths, such as that of the probes, are never signed.
         if !self.secret.is_set() || paths::is_open(request.uri().path()) {
             return self.exchange(request).await;
         }
         self.sign(&mut request).await?;
         let mut response = self.exchange(request).await?;
-        if let Some(Responder::Trusted { signer, .. }) = &self.host {
+        if let Some(Responder::Trusted { signer, .. }) = &self.responder {
             let status = response.status();
             signer.check(&mut response).map_err(|_| denied(format!("{UNSIGNED_RESPONSE} ({status})")))?;
         }
         Ok(response)
     }
 
+    /// Signs a request. Fails if the peer must know the secret and does not, or is not the expected member.
     async fn sign(&mut self, request: &mut Request<Content>) -> io::Result<()> {
         self.greet().await?;
-        let Some(Responder::Trusted { id, signer }) = &mut self.host else {
+        let Some(Responder::Trusted { id, signer }) = &mut self.responder else {
             return match self.secret.is_demanded() {
                 true => Err(denied(UNTRUSTED_PEER.to_owned())),
                 // The secret is still being rolled out to the members, so the request is sent unsigned.
@@ -165,6 +169,7 @@ impl Requests {
             Content::Whole(bytes) => Some(bytes.clone()),
             Content::Database(_) => None,
         };
+        // For a streamed body, this is the running signature that ends up in a trailer.
         let seal = signer.sign(request, whole.as_deref());
         if let Content::Database(sent) = request.body_mut() {
             sent.seal = seal;
@@ -176,7 +181,7 @@ impl Requests {
     /// The id of the peer if it shares this member's secret, and whether it requires signatures.
     pub(crate) async fn trusted_peer(&mut self) -> io::Result<Option<(u64, bool)>> {
         self.greet().await?;
-        Ok(match &self.host {
+        Ok(match &self.responder {
             Some(Responder::Trusted { id, signer }) => Some((*id, signer.is_required())),
             _ => None,
         })
@@ -187,8 +192,9 @@ impl Requests {
         Ok(self.trusted_peer().await?.is_some_and(|(_, is_required)| is_required))
     }
 
+    /// Performs the handshake of the cluster secret, once for each connection. Does nothing without a secret.
     async fn greet(&mut self) -> io::Result<()> {
-        if !self.secret.is_set() || self.host.is_some() {
+        if !self.secret.is_set() || self.responder.is_some() {
             return Ok(());
         }
         let handshake = Handshake::new();
@@ -206,10 +212,11 @@ impl Requests {
         }
         // The connection is free once the body is read.
         Limited::new(body, LONGEST_HANDSHAKE).collect().await.map_err(io::Error::other)?;
-        self.host = Some(handshake.read(&self.secret, &head.headers));
+        self.responder = Some(handshake.read(&self.secret, &head.headers));
         Ok(())
     }
 
+    /// Sends a request as it is, and returns the head of the response.
     async fn exchange(&mut self, mut request: Request<Content>) -> io::Result<Response<Incoming>> {
         let host = self.address.authority();
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host).map_err(|_| invalid(&host))?);

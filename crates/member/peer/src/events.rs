@@ -96,8 +96,9 @@ pub trait Events: Send + Sync + 'static {
     /// append would be rejected and another snapshot sent.
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt);
 
-    /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. The message
-    /// must not be used before `body` was read to its end, since one signature covers both.
+    /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. One
+    /// signature covers both the message and the database, and is verified at the end of `body`. So the
+    /// message must not be used before `body` was read completely.
     fn receive_pairs(&self, _message: Message, _body: Arriving, receipt: Receipt) {
         receipt.refused("this snapshot format is not supported");
     }
@@ -121,7 +122,8 @@ pub trait Events: Send + Sync + 'static {
         true
     }
 
-    /// The IDs of data directories that requests to this peer present.
+    /// The random IDs of this member's data directory and of the peer's, as this member remembers it.
+    /// Requests to the peer present both, so that an emptied directory is noticed.
     fn directories(&self, _to: u64) -> Directories {
         Directories::default()
     }

@@ -65,6 +65,7 @@ fn stream(input: &[u8]) {
     assert_eq!(again, messages.into_iter().map(Received::Message).collect::<Vec<_>>());
 }
 
+/// Decodes a stream. Returns its frames, and the error that has ended it, if any.
 fn read(kind: Kind, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Received>, Option<Broken>) {
     let mut input = Input::new(Decoder::new(kind, LOCAL, REMOTE));
     let mut all = Vec::new();
@@ -88,6 +89,7 @@ fn post(input: &[u8]) {
     }
 }
 
+/// Decodes the Raft message at the start of a snapshot request that arrives in these pieces.
 fn head(pieces: impl IntoIterator<Item = Bytes>) -> Result<Message, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let pieces = pieces.into_iter().filter(|piece| !piece.is_empty());

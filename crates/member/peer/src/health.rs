@@ -38,6 +38,7 @@ pub enum Quality {
 /// The recent probes of one link.
 #[derive(Debug)]
 pub struct Health {
+    /// The election timeout.
     timeout: Duration,
     /// A bit for each sample, newest last, which is set for a miss.
     samples: u16,
@@ -45,8 +46,10 @@ pub struct Health {
     unsteady_until: Duration,
     /// True until the first response, and after a failure to connect.
     is_down: bool,
+    /// The last two round-trip times, newest first.
     round_trips: [Duration; 2],
-    /// A time within about the last second, and the bytes that had arrived at both ends by then.
+    /// The start of the period over which the traffic is measured, and the total bytes that the link had
+    /// carried by then. The bytes are `u64::MAX` before the first measurement.
     traffic: (Duration, u64),
 }
 
@@ -82,7 +85,7 @@ impl Health {
         self.samples != 0
     }
 
-    /// The time between two probes.
+    /// The time between two probes. It is shorter after a miss, so that a bad link is recognized soon.
     pub fn interval(&self) -> Duration {
         self.timeout / if self.is_suspect() && !self.is_down { 10 } else { 3 }
     }
@@ -112,6 +115,7 @@ impl Health {
         if self.is_down {
             *self = Health { is_down: false, round_trips: [round_trip; 2], ..Health::new(self.timeout, now) };
         }
+        // A probe that was late has already added its sample, as a miss.
         self.samples <<= u8::from(!was_missed);
         self.round_trips = [round_trip, self.round_trips[0]];
     }

@@ -32,7 +32,7 @@ use crate::{pipeline, probe, reader};
 
 /// The number of links from which no more peers outside the cluster are added. Any request can add such a
 /// peer, so it needs a bound.
-const MOST_REMOTES: usize = 128;
+const MAX_LINKS: usize = 128;
 
 pub(crate) struct Hub {
     pub(crate) settings: Settings,
@@ -61,6 +61,7 @@ pub(crate) struct Hub {
     stopping: AtomicBool,
     /// Ends the thread.
     stopped: Notify,
+    /// When the hub was created.
     began: Instant,
 }
 
@@ -155,7 +156,9 @@ impl Hub {
         }
         let mut links = self.links.write();
         let known = links.get(&id).map(|link| link.is_member);
-        if known == Some(true) || (!is_member && (known.is_some() || links.len() >= MOST_REMOTES)) {
+        // A member is never added twice. A peer outside the cluster is added only if it is new, and there is
+        // room.
+        if known == Some(true) || (!is_member && (known.is_some() || links.len() >= MAX_LINKS)) {
             return;
         }
         let health = Health::new(self.settings.election_timeout, self.now());
@@ -172,6 +175,7 @@ impl Hub {
             tracing::info!("remote-peer-id" = id_text, "remote-peer-urls" = urls, "added new remote peer");
         }
         if let Some(generation) = link.pipeline.attach() {
+            // `own` makes the link abort the task when it is closed.
             link.own(self.spawn(pipeline::run(Arc::clone(self), Arc::clone(&link), generation)));
         }
         if is_member {
@@ -231,6 +235,7 @@ impl Hub {
         self.began + self.period() * beats as u32
     }
 
+    /// The interval of the heartbeats on idle streams.
     fn period(&self) -> Duration {
         self.settings.read_timeout / 3
     }
@@ -246,6 +251,8 @@ impl Hub {
         let links = self.links.read();
         for message in messages {
             let Some(link) = links.get(&message.to.0) else { continue };
+            // A process that runs on a copy of a member's data sends nothing. `lose` records the message as
+            // lost.
             if is_copy {
                 link.lose();
                 lost = true;
@@ -260,6 +267,7 @@ impl Hub {
                 continue;
             }
             let can_defer = is_append(&message) && can_defer_append(message.to);
+            // `post` queues the message, and reports whether one was lost, and whether an append is delayed.
             let posted = link.post(message, can_defer);
             lost |= posted.lost;
             waits |= posted.waits;
@@ -373,6 +381,7 @@ impl Hub {
     }
 }
 
+/// Parses the URLs of the peer `id`, and logs those that are invalid.
 fn addresses(id: u64, urls: &[String]) -> Vec<Address> {
     let usable = |url: &String| {
         Address::of(url)

@@ -10,6 +10,7 @@ pub(crate) const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-server-version");
 pub(crate) const MIN_VERSION: HeaderName = HeaderName::from_static("x-min-cluster-version");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+/// The ID of the member from which a stream is requested.
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// Cairn only: the checksum (CRC-32C, hexadecimal) of the database that follows a snapshot message.
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
@@ -124,7 +125,7 @@ impl Refusal {
     }
 }
 
-/// The text of a 412 for a member that one end knows with another data directory.
+/// The text of a 412 if the sender or the receiver has another data directory than the other one remembers.
 pub(crate) const OTHER_DIRECTORY: &str = "the data directory of one of the two members has changed since \
     they last connected: it was emptied, or comes from another cluster with the same IDs. Run `cairn status` \
     to see which member to replace";

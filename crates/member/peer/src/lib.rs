@@ -42,6 +42,11 @@
 //! posts single messages to a peer without streams. *Pairs* is Cairn's own snapshot format, a sequence of
 //! keys and values.
 //!
+//! A *probe* is a small periodic request that measures a link. The *cluster secret* is an optional shared
+//! secret with which members sign their requests. A member's *origin* is the state with which its log began,
+//! such as a restored backup. Peers with different origins refuse each other. *The member* is the rest of
+//! this process, which [`Events`] calls back.
+//!
 //! A copy of a member, started from a cloned disk, has the same id. Each process therefore sends a random
 //! number. While a stream from a peer's address is open, requests of any other process with that peer's id
 //! are refused.
@@ -137,8 +142,9 @@ pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
 pub use waiting::respond_to_all;
 
-/// The credentials that the sender of a request to the peer port has proved. The simulator, which has no
-/// connections, sets that extension itself.
+/// The credentials that the sender of a request to the peer port has proved. The server of the peer port
+/// stores them as an extension of the request. The simulator has no such server, and inserts the extension
+/// directly.
 pub fn caller<B>(request: &Request<B>) -> Caller {
     request.extensions().get().copied().unwrap_or_default()
 }
@@ -150,8 +156,8 @@ pub struct Remote(pub Arc<str>);
 /// A request to the peer port outside of `/raft`, and the channel for its response.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);
 
-/// The text of the status 503 for such a request if its channel is closed. It has had no effect, so it may be
-/// repeated.
+/// The text of the status 503 for a request outside of `/raft` that the member no longer accepts. The request
+/// has had no effect, so it may be repeated.
 pub const STOPPING: &str = "server is stopping";
 
 /// The connections to all other members. This is a handle, and clones share it. When the last one is dropped,
@@ -160,6 +166,7 @@ pub const STOPPING: &str = "server is stopping";
 pub struct Peers(Arc<Thread>);
 
 struct Thread {
+    /// The state that the thread shares with its callers.
     hub: Arc<Hub>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -214,9 +221,9 @@ impl Peers {
             .thread_name("peers-files")
             .build()?;
         let hub = Arc::new(Hub::new(settings, events, runtime.handle().clone()));
-        let on = Arc::clone(&hub);
+        let thread_hub = Arc::clone(&hub);
         let run = move || {
-            runtime.block_on(on.run());
+            runtime.block_on(thread_hub.run());
             // Ends all connections. Does not wait for files that are being written.
             runtime.shutdown_background();
         };
@@ -358,6 +365,7 @@ impl Peers {
     /// True if the member `id` runs with another secret or with none, although it should have this member's.
     pub fn lacks_secret(&self, id: u64) -> bool {
         let Some(link) = self.0.hub.member(id) else { return false };
+        // etcd cannot have a secret, and a secret that allows unsigned requests does not demand one.
         let is_excused =
             link.program.lock().etcd_version().is_some() || self.0.hub.settings.secret.takes_unsigned();
         link.lacks_secret.load(Ordering::Relaxed) && !is_excused

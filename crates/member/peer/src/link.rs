@@ -29,6 +29,7 @@ pub(crate) struct Link {
     pub(crate) shares_secret: AtomicBool,
     /// True if the peer has responded to the last attempt to connect, but without proving the secret.
     pub(crate) lacks_secret: AtomicBool,
+    /// The queues of the `message` stream, the append stream and the pipeline.
     pub(crate) message: Channel,
     pub(crate) append: Channel,
     pub(crate) pipeline: Channel,
@@ -37,6 +38,7 @@ pub(crate) struct Link {
     pub(crate) redial: Notify,
     /// Makes the readers replace their open streams, which may be dead.
     pub(crate) replace: Notify,
+    /// The quality of the link, according to its probes.
     pub(crate) health: Mutex<Health>,
     /// The results of the probes since [`crate::Peers::take_probe_counts`] last reset them.
     pub(crate) probe_counts: Mutex<ProbeCounts>,
@@ -47,6 +49,7 @@ pub(crate) struct Link {
     dirty: AtomicBool,
     /// True if a loss was not reported yet.
     lost: AtomicBool,
+    /// The tasks that serve this link, and end with it.
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -57,8 +60,8 @@ struct Waiting {
     ready: Vec<Message>,
 }
 
-/// The time within which the messages that a peer posted before its streams opened have arrived, in addition
-/// to the time for connecting.
+/// A peer posts messages until its streams are open. After this time plus the time for connecting, the last
+/// posted one is assumed to have arrived.
 const LAST_POSTS: Duration = Duration::from_secs(1);
 
 /// The addresses of a peer, and the one in use.
@@ -117,6 +120,7 @@ pub(crate) struct Posted {
     pub(crate) waits: bool,
 }
 
+/// Adds to a counter.
 pub(crate) fn count(counter: &AtomicU64, by: usize) {
     counter.fetch_add(by as u64, Ordering::Relaxed);
 }
@@ -182,6 +186,7 @@ impl Link {
     pub(crate) fn post(&self, message: Message, can_defer: bool) -> Posted {
         // Locked until the message is in its queue, to keep the order.
         let Waiting { batcher, ready } = &mut *self.waiting.lock();
+        // Appends are delayed only while the peer has an append stream open.
         match self.append.is_attached() {
             true => batcher.add(message, can_defer, Instant::now(), ready),
             false => ready.push(message),
@@ -211,10 +216,10 @@ impl Link {
     /// Queues a message: an append for the append stream, any other for the message stream, and for the
     /// pipeline if there are no streams. Returns false if the message is lost.
     fn queue(&self, message: Message) -> bool {
-        let ways = [&self.append, &self.message, &self.pipeline];
-        let ways = if is_append(&message) { &ways[..] } else { &ways[1..] };
+        let queues = [&self.append, &self.message, &self.pipeline];
+        let queues = if is_append(&message) { &queues[..] } else { &queues[1..] };
         let mut message = message;
-        for channel in ways {
+        for channel in queues {
             match channel.push(message) {
                 Push::Taken => {
                     self.dirty.store(true, Ordering::Release);
@@ -422,6 +427,8 @@ impl Link {
         self.connectivity.lock().ended
     }
 
+    /// Records the round-trip time of one `probe`, the smoothed `round_trip`, and the difference of the
+    /// clocks.
     pub(crate) fn measured(&self, probe: Duration, round_trip: Duration, clock_difference: Duration) {
         let mut connectivity = self.connectivity.lock();
         connectivity.probes.rotate_right(1);

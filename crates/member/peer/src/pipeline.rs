@@ -25,10 +25,10 @@ use crate::paths;
 use crate::post_outcome::{PostOutcome, post_outcome};
 
 /// The most requests in flight to one peer (etcd's figure).
-const AT_ONCE: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 
 /// The longest response that is read, in bytes.
-const LONGEST: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Sends the messages in the link's pipeline queue.
 pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, generation: u64) {
@@ -36,7 +36,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, generation: u64) {
     let mut under_way = FuturesUnordered::new();
     loop {
         tokio::select! {
-            message = next(&link, generation), if under_way.len() < AT_ONCE => match message {
+            message = next(&link, generation), if under_way.len() < MAX_IN_FLIGHT => match message {
                 Some(message) => under_way.push(send(&hub, &link, &idle, message)),
                 None => return,
             },
@@ -45,6 +45,8 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, generation: u64) {
     }
 }
 
+/// Waits for the next message. None once the queue is closed. `generation` identifies this task as the
+/// queue's consumer.
 async fn next(link: &Link, generation: u64) -> Option<Message> {
     let mut one = VecDeque::with_capacity(1);
     poll_fn(|context| match link.pipeline.take(generation, 1, &mut one, context) {
@@ -55,6 +57,7 @@ async fn next(link: &Link, generation: u64) -> Option<Message> {
     .await
 }
 
+/// The open connections that no request uses.
 type Idle = Mutex<Vec<Requests>>;
 
 async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
@@ -88,6 +91,7 @@ async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
     }
 }
 
+/// Posts one message on the `reused` connection or on a new one, which then becomes idle.
 async fn post(
     hub: &Arc<Hub>,
     link: &Link,
@@ -96,6 +100,7 @@ async fn post(
     body: Bytes,
 ) -> Result<PostOutcome, String> {
     let settings = &hub.settings;
+    // A restored member posts nothing to a peer that may have another origin.
     if !hub.events.accepts(link.id, None) {
         return Err(identity::OTHER_STATE.to_owned());
     }
@@ -113,11 +118,12 @@ async fn post(
                 requests
             }
         };
+        // A signed request fails if another member has this address by now.
         requests.expect(Some(link.id));
         let sent = requests.send(Method::POST, paths::MESSAGE, headers, Content::Whole(body)).await;
         let response = sent.map_err(|error| error.to_string())?;
         let status = response.status();
-        let text = Limited::new(response.into_body(), LONGEST).collect().await;
+        let text = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let text = text.map_err(|error| error.to_string())?.to_bytes();
         idle.lock().push(requests);
         Ok(post_outcome(status, &text))
@@ -126,6 +132,7 @@ async fn post(
     let limit = settings.dial_timeout + settings.read_timeout;
     let sent = timeout(limit, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned()));
     if !matches!(sent, Ok(PostOutcome::Accepted)) {
+        // The next attempt uses the peer's next address.
         link.failed_at(&address);
     }
     sent

@@ -22,7 +22,7 @@ use crate::link::Link;
 use crate::paths;
 
 /// The difference of clocks above which there is a warning.
-const DRIFT: Duration = Duration::from_secs(1);
+const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(1);
 
 /// The interval of the probes that measure the round trip. The choice of the leader needs recent ones,
 /// however long the timeouts are.
@@ -45,7 +45,7 @@ pub(crate) fn response_body() -> String {
 pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
     let longest = MEASURE_INTERVAL.min(hub.settings.read_timeout);
     let mut open = None;
-    let mut wrong_clock = false;
+    let mut had_drift = false;
     let mut measure_at = Duration::ZERO;
     for turn in (0..3).cycle() {
         // The sleep ends at a multiple of the interval, so that the probes of all links share a wake-up.
@@ -53,6 +53,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
         sleep(interval - Duration::from_nanos((hub.now().as_nanos() % interval.as_nanos().max(1)) as u64))
             .await;
         let Some(address) = link.address() else { return };
+        // Every third probe is padded, and every probe after a recent miss.
         let is_padded = turn == 0 || link.health.lock().is_suspect();
         let result = probe(&hub, &link, &address, &mut open, is_padded).await;
         // Streams outlive a change of the peer's URLs, so only the probe tests the new ones.
@@ -63,17 +64,19 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
         else {
             continue;
         };
+        // Half an interval is subtracted, so that jitter does not postpone the measurement by a whole probe.
         measure_at = hub.now() + longest - interval / 2;
         // etcd's smoothing.
         let round_trip = match link.round_trip() {
             Some(before) => before.mul_f64(0.875) + took.mul_f64(0.125),
             None => took,
         };
+        // The peer's clock by now: its response has been in transit for half a round trip.
         let there = theirs + round_trip / 2;
         let apart = (Utc::now() - there).abs().to_std().unwrap_or_default();
         link.measured(took, round_trip, apart);
         hub.events.measured(link.id, Measured::RoundTrip(round_trip));
-        if apart > DRIFT && !wrong_clock {
+        if apart > MAX_CLOCK_DRIFT && !had_drift {
             tracing::warn!(
                 "remote-peer-id" = format!("{:x}", link.id),
                 "clock-drift" = ?apart,
@@ -81,7 +84,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
                 "prober found high clock drift"
             );
         }
-        wrong_clock = apart > DRIFT;
+        had_drift = apart > MAX_CLOCK_DRIFT;
     }
 }
 
@@ -110,10 +113,11 @@ async fn probe(
     is_padded: bool,
 ) -> Result<ProbeResponse, String> {
     let settings = &hub.settings;
+    // A probe that is slower than this counts as a *miss*, which stands for a lost packet.
     let limit = link.health.lock().limit();
     let mut is_silent = false;
     let mut was_missed = false;
-    let anew = async {
+    let on_new_connection = async {
         let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
         let (requests, driver) = connected.map_err(|error| error.to_string())?;
         ProbeConnection { address: address.clone(), requests, driver: Box::pin(driver.fuse()) }
@@ -122,20 +126,21 @@ async fn probe(
     };
     let send_probe = async {
         let Some(connection) = open.take().filter(|connection| connection.address == *address) else {
-            return anew.await;
+            return on_new_connection.await;
         };
-        let mut anew = pin!(anew);
+        let mut on_new_connection = pin!(on_new_connection);
         tokio::select! {
             biased;
-            result = connection.send_probe(settings.id, is_padded) => if result.is_ok() { result } else { anew.await },
+            result = connection.send_probe(settings.id, is_padded) => if result.is_ok() { result } else { on_new_connection.await },
             // If only the new connection responds, the old one is dead: a queue or a pause of the peer would
             // delay both.
-            result = sleep(limit + settings.election_timeout / 3).then(|()| anew.as_mut()) => {
+            result = sleep(limit + settings.election_timeout / 3).then(|()| on_new_connection.as_mut()) => {
                 is_silent = true;
                 result
             }
         }
     };
+    // Records a miss when the limit has passed, and more while the response is still missing.
     let count_misses = async {
         sleep(limit).await;
         loop {
@@ -154,12 +159,15 @@ async fn probe(
     *open = Some(connection);
     health.responded(hub.now(), response.took, was_missed);
     let has_snapshot = status.snapshots_sending + status.snapshots_receiving > 0;
+    // The total bytes that have arrived in both directions. A link that carries much data counts as working
+    // despite misses.
     health.carried(
         hub.now(),
         status.received_bytes.saturating_add(response.received.unwrap_or(status.sent_bytes)),
         has_snapshot,
     );
     if is_silent {
+        // The streams may be as dead as the old connection, so their readers dial again.
         link.replace.notify_waiters();
     }
     Ok(response)

@@ -36,10 +36,10 @@ use crate::paths;
 const FIRST_DELAY: Duration = Duration::from_millis(4);
 
 /// A stream that has lasted this long resets the backoff.
-const STEADY: Duration = Duration::from_secs(1);
+const STEADY_AFTER: Duration = Duration::from_secs(1);
 
 /// The most messages that the member gets at once.
-const MOST_AT_ONCE: usize = 4096;
+const MAX_BATCH_MESSAGES: usize = 4096;
 
 /// The reason why there is no stream.
 #[derive(Debug)]
@@ -79,21 +79,21 @@ impl From<io::Error> for Failure {
             io::ErrorKind::ConnectionRefused => Failure::Refused,
             io::ErrorKind::TimedOut => Failure::Silent,
             io::ErrorKind::PermissionDenied => Failure::Declined(error.to_string()),
-            _ => Failure::Cut(whole(&error)),
+            _ => Failure::Cut(with_causes(&error)),
         }
     }
 }
 
 impl From<hyper::Error> for Failure {
     fn from(error: hyper::Error) -> Failure {
-        Failure::Cut(whole(&error))
+        Failure::Cut(with_causes(&error))
     }
 }
 
 /// An error and its causes as text.
-fn whole(error: &dyn Error) -> String {
+fn with_causes(error: &dyn Error) -> String {
     match error.source() {
-        Some(source) => format!("{error}: {}", whole(source)),
+        Some(source) => format!("{error}: {}", with_causes(source)),
         None => error.to_string(),
     }
 }
@@ -104,6 +104,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
     let mut backoff = Backoff::new(FIRST_DELAY, hub.settings.retry);
     let mut last_error = String::new();
     loop {
+        // A process that was refused as a copy of a member opens no stream.
         hub.clone_detection.wait_while_copy().await;
         let redialled = link.redial.notified();
         let Some(address) = link.address() else { return };
@@ -118,6 +119,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                 last_error.clear();
                 link.dialed(&address, None);
                 link.reached_at(&address, stream.process, began.elapsed());
+                // `true` marks a stream from the peer to this member.
                 link.opened(true);
                 let since = Instant::now();
                 let failure = read(&hub, &link, kind, &address, stream).await;
@@ -128,7 +130,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                     error = %failure,
                     "lost TCP streaming connection with remote peer"
                 );
-                if since.elapsed() >= STEADY {
+                if since.elapsed() >= STEADY_AFTER {
                     backoff.reset();
                     continue;
                 }
@@ -136,6 +138,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
             }
             Err(failure) => {
                 link.failed_at(&address);
+                // A peer that does not respond is not reported as lacking the secret.
                 if !matches!(failure, Failure::Declined(_)) {
                     link.lacks_secret.store(false, Ordering::Relaxed);
                 }
@@ -155,9 +158,12 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
             }
         };
         match failure {
+            // `refused_at` returns true once all addresses of the peer refuse connections, so that its
+            // process has exited.
             Failure::Refused if link.refused_at(&address) => hub.events.gone(link.id),
             Failure::Refused | Failure::Cut(_) | Failure::Ended => {}
             Failure::RemovedHere => hub.events.removed_here(),
+            // The peer's process may be running, so earlier refused connections no longer count.
             Failure::Silent | Failure::Declined(_) | Failure::Broken(_) => link.unanswered(),
         }
         tokio::select! {
@@ -168,8 +174,9 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
     }
 }
 
-/// Reads a stream and those that replace it, until the last one ends. A replaced stream is still read, since
-/// it may only be slow.
+/// Reads a stream and those that replace it, until the last one ends. The prober requests a replacement when
+/// it suspects that the connections to the peer are dead. A replaced stream is still read, since it may only
+/// be slow.
 async fn read(hub: &Hub, link: &Link, kind: Kind, address: &Address, stream: Stream) -> Failure {
     let process = stream.process;
     let start = |stream: Stream| Box::pin(maybe_done(stream.read(hub, link, kind)));
@@ -194,6 +201,7 @@ async fn read(hub: &Hub, link: &Link, kind: Kind, address: &Address, stream: Str
 struct Stream {
     connection: Pin<Box<Fuse<Driver>>>,
     body: Incoming,
+    /// The random number of the peer's process. None for etcd.
     process: Option<u64>,
 }
 
@@ -221,6 +229,8 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
             status => {
                 let failure = declined(response).await;
                 let is_copy = matches!(&failure, Failure::Declined(why) if why.ends_with(identity::COPY));
+                // `refused()` records the refusal, and returns true if this process counts as a copy only
+                // from now on.
                 if status == StatusCode::CONFLICT && is_copy && hub.clone_detection.refused() {
                     tracing::warn!(
                         reason = "another process with this member ID was running at the member's peer URL",
@@ -383,10 +393,11 @@ impl Batch<'_> {
             }
             Received::Message(message) => {
                 if matches!(message.body, Body::Propose { .. }) {
+                    // The peer's client waits for this entry, so appends with it must not be delayed.
                     self.link.note_proposal();
                 }
                 self.messages.push(message);
-                if self.messages.len() >= MOST_AT_ONCE {
+                if self.messages.len() >= MAX_BATCH_MESSAGES {
                     self.deliver();
                 }
                 return;

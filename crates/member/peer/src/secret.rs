@@ -6,11 +6,11 @@
 //! could impersonate it. The member list and the versions need no signature ([`api::access`]).
 //!
 //! A member sends signatures at once. It *demands* them once every member has proved that it knows the
-//! secret, or once another member demands them, and records that on its disk. An explicit setting would need
-//! a second round of restarts, which `helm upgrade` does not make, and one forgotten member would cut off
-//! leases and streams half-way through the first round. The price is that the port is as open as without a
-//! secret until the last member has it, and for as long as a member runs etcd. Only admissions require the
-//! secret from the beginning.
+//! secret, or once another member demands them, and records that on its disk. The switch is automatic,
+//! because a flag for it would need a second rolling restart, which `helm upgrade` does not make. Demanding
+//! signatures from the start would cut off the members that do not have the secret yet. The price is that the
+//! port is as open as without a secret until the last member has it, and for as long as a member runs etcd.
+//! Only admissions require the secret from the beginning.
 //!
 //! Without a secret, a member trusts the sender of a stream, since it has dialled that member's address. Any
 //! client that knows the cluster ID can then post a message, so posted messages are checked further:
@@ -80,6 +80,7 @@ pub enum SecretError {
 pub struct Secret {
     keys: Vec<hmac::Key>,
     takes_unsigned: bool,
+    /// The number of lines that were skipped as comments.
     comments: usize,
     /// Whether signatures are required. All clones share the flag.
     is_demanded: Arc<AtomicBool>,
@@ -97,6 +98,7 @@ impl Secret {
         // Some programs keep the quotes of an environment file in the value.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
         let lines = unquoted.unwrap_or(text).split(['\r', '\n']).map(str::trim);
+        // Only lines of the highest kind that occurs hold secrets. The others are skipped as comments.
         let best = lines.clone().filter_map(Line::of).max();
         let (lines, comments): (Vec<&str>, Vec<&str>) =
             lines.partition(|line| Line::of(line).is_none_or(|kind| Some(kind) == best));
@@ -173,6 +175,7 @@ enum Line {
     Comment,
     /// A secret that is commented out, or a random one that begins with such a mark.
     Marked,
+    /// A line without a comment mark.
     Plain,
 }
 
@@ -181,6 +184,7 @@ impl Line {
     fn of(line: &str) -> Option<Line> {
         let words = line.split([',', ' ', '\t']).filter(|word| !["", UNSIGNED].contains(word));
         let shortest = words.map(str::len).min()?;
+        // A line of punctuation only.
         let is_ruler = !line.contains(char::is_alphanumeric);
         let is_marked = COMMENT_MARKS.iter().any(|mark| line.starts_with(mark));
         Some(match is_marked {

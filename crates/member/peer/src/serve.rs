@@ -43,7 +43,7 @@ pub(crate) const HEAD: Duration = Duration::from_secs(10);
 /// How long a write of a response may block, unless the response is a stream. The limit only frees the memory
 /// of an abandoned response: on a slow link a write blocks for many seconds while bytes arrive, so only the
 /// receiver can detect a silent link.
-const ABANDONED: Duration = Duration::from_secs(300);
+const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 
 /// The longest posted message, in bytes. Longer ones arrive by streams, which this member has opened.
 pub(crate) const LONGEST_MESSAGE: usize = 64 << 20;
@@ -103,11 +103,12 @@ pub(crate) async fn accept(hub: Arc<Hub>, listener: Listener, other: mpsc::Sende
 /// Serves a connection, after its TLS handshake if there is one.
 fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Sender<Other>) {
     let (socket, acceptor) = match incoming.into_tokio() {
-        Ok(settled) => settled,
+        Ok(converted) => converted,
         Err(error) => return tracing::warn!(%error, "failed to accept a peer connection"),
     };
     let hub = Arc::clone(hub);
     let other = other.clone();
+    // A Unix socket has no remote address, and is shown as "@".
     let from = socket.remote().map_or_else(|| "@".to_owned(), |remote| remote.to_string());
     if acceptor.is_plain_only() {
         let spawner = Arc::clone(&hub);
@@ -115,7 +116,9 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
         return;
     }
     let tls = acceptor.tls.clone();
+    // The TLS handshake runs separately, so that it delays no other connection.
     acceptor.accept_apart(socket, "rejected connection on peer endpoint", move |stream| {
+        // A certificate that the client port accepts too may be a client's, and so does not prove a peer.
         let certificate = match tls.and_then(|tls| tls.proves_peer(&stream, hub.settings.client_tls.as_ref()))
         {
             None => Certificate::None,
@@ -127,6 +130,7 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
     });
 }
 
+/// Serves the requests on one connection. `from` is the remote address.
 async fn connection(
     hub: Arc<Hub>,
     stream: Stream,
@@ -139,7 +143,7 @@ async fn connection(
     let write_timeout = hub.settings.write_timeout;
     let limit = {
         let is_stream = Arc::clone(&is_stream);
-        move || if is_stream.load(Ordering::Relaxed) { write_timeout } else { ABANDONED }
+        move || if is_stream.load(Ordering::Relaxed) { write_timeout } else { ABANDONED_AFTER }
     };
     let stream = TokioIo::new(PeerStream::new(stream, limit));
     let server_session = Arc::new(ServerSession::default());
@@ -232,6 +236,7 @@ async fn respond(
     }
     match Route::find(Port::Peer, path) {
         Some(Route::Stream) => stream(hub, &request, &path[paths::STREAM.len()..]),
+        // The receiver of a snapshot asks whether this member is really sending it.
         Some(Route::Sending) => {
             let mut response = status(hub.sending.respond(&path[paths::SENDING.len()..]));
             response.headers_mut().insert(FROM, hex_value(hub.settings.id));
@@ -285,8 +290,10 @@ fn check_identity(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) ->
     admission
 }
 
+/// Checks a request for a stream, and attaches the response body to the queue of that peer. `path` is
+/// `KIND/SENDER_ID`.
 fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
-    let who = identity::text(headers, &FROM);
+    let sender_id = identity::text(headers, &FROM);
     if let Err(why) = identity::check(&hub.settings, headers) {
         log_rejection(headers, why);
         return refuse(StatusCode::PRECONDITION_FAILED, why);
@@ -307,11 +314,11 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
             Refusal::OtherOrigin | Refusal::OtherDirectory => log_rejection(headers, why),
             Refusal::Removed => {
                 let text = "rejected stream from remote peer because it was removed";
-                tracing::warn!("remote-peer-id-from" = who, "{text}");
+                tracing::warn!("remote-peer-id-from" = sender_id, "{text}");
             }
             Refusal::Misaddressed => {
                 let text = "ignored streaming request; ID mismatch";
-                tracing::warn!("remote-peer-id-from" = who, "remote-peer-id-header" = to, "{text}");
+                tracing::warn!("remote-peer-id-from" = sender_id, "remote-peer-id-header" = to, "{text}");
             }
             Refusal::Clone => {}
         }
@@ -320,9 +327,11 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     let Some(link) = hub.member(from) else {
         // The peer may have been added while this member was behind. From now on it can be sent messages.
         hub.add(from, &identity::peer_urls(headers), false);
-        tracing::warn!("remote-peer-id-from" = who, "failed to find remote peer in cluster");
+        tracing::warn!("remote-peer-id-from" = sender_id, "failed to find remote peer in cluster");
         return refuse(StatusCode::NOT_FOUND, "error sender not found");
     };
+    // A connection from a peer proves that this process has the member's peer URL. The call returns true if
+    // the process counted as a copy until now.
     if hub.clone_detection.reached() {
         tracing::info!(
             "a peer has connected to this process at the member's peer URL, so it is no longer treated as a \
@@ -396,6 +405,7 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
         }
         bad(format!("error unmarshalling raft message: {refused}"))
     })?;
+    // The message must be for this member, and its sender must not be removed.
     snapshot::check_parties(hub, &message)?;
     if matches!(message.body, Body::Snapshot(_)) {
         return Err(bad("a snapshot message must be sent together with its database".to_owned()));
@@ -415,11 +425,11 @@ fn check_posted(hub: &Hub, message: &Message) -> Result<(), SuspectMessage> {
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
         return Err(SuspectMessage::FromReceiver);
     }
-    let acts = matches!(
+    let belongs_on_stream = matches!(
         message.body,
         Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow | Body::Propose { .. }
     );
-    if acts && hub.member(message.from.0).is_some_and(|link| link.has_both_streams()) {
+    if belongs_on_stream && hub.member(message.from.0).is_some_and(|link| link.has_both_streams()) {
         return Err(SuspectMessage::SenderHasStreams);
     }
     hub.events.check_posted(message)
@@ -442,6 +452,7 @@ async fn snapshot(hub: &Arc<Hub>, request: Request<Incoming>) -> PeerResponse {
     response
 }
 
+/// Responds to a probe, and to the handshake of the cluster secret if the probe has one.
 fn probing(hub: &Hub, server_session: &ServerSession, headers: &HeaderMap) -> PeerResponse {
     let mut response = Response::new(Reply::Full(probe::response_body().into()));
     if let Some(link) = identity::parse_id(identity::text(headers, &FROM)).and_then(|from| hub.link(from)) {
@@ -456,14 +467,14 @@ fn probing(hub: &Hub, server_session: &ServerSession, headers: &HeaderMap) -> Pe
 
 /// Checks the headers of a POST. An unknown sender can be sent messages from now on.
 fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
-    let who = identity::text(headers, &FROM);
+    let sender_id = identity::text(headers, &FROM);
     let rejected = |(code, why): (StatusCode, &str)| {
-        tracing::warn!("remote-peer-id" = who, error = why, "rejected raft message");
+        tracing::warn!("remote-peer-id" = sender_id, error = why, "rejected raft message");
         (code, why.to_owned())
     };
     identity::check(&hub.settings, headers)
         .map_err(|why| rejected((StatusCode::PRECONDITION_FAILED, why)))?;
-    let from = identity::parse_id(who);
+    let from = identity::parse_id(sender_id);
     match (check_identity(hub, headers, from.unwrap_or(0), None), from) {
         (Ok(()), Some(from)) => hub.add(from, &identity::peer_urls(headers), false),
         // As in etcd, a removed member is refused later, by the sender ID in its message.
@@ -476,6 +487,7 @@ fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, 
 
 // ---------------------------------------------------------------- other paths
 
+/// Passes a request that is not Raft's to the member, and waits for its response.
 async fn forward_request(hub: &Hub, request: Request<Incoming>, other: mpsc::Sender<Other>) -> PeerResponse {
     let request = match read(hub, request, LONGEST_OTHER).await {
         Ok(request) => request,
@@ -502,6 +514,7 @@ async fn read(hub: &Hub, request: Request<Incoming>, longest: usize) -> Result<R
     }
 }
 
+/// Reads a body of at most `longest` bytes within the memory `budget`. It may pause for `limit`.
 async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duration) -> Result<Bytes, String> {
     let mut share = budget.share();
     let mut body = Limited::new(body, longest);
@@ -514,6 +527,7 @@ async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duratio
         if !share.take(data.len()) {
             return Err(OVER_BUDGET.to_owned());
         }
+        // A body that arrives in one piece is not copied.
         if first.is_empty() && all.is_empty() {
             first = data;
         } else {

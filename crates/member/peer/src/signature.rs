@@ -69,6 +69,7 @@ fn is_signed(keys: &[hmac::Key], parts: &[&[u8]], signature: &str) -> bool {
     keys.iter().any(|key| hmac::verify(key, &signed, &signature).is_ok())
 }
 
+/// Concatenates the parts, each after its length, so that different parts never give the same bytes.
 fn joined(parts: &[&[u8]]) -> Vec<u8> {
     let mut all = Vec::new();
     for part in parts {
@@ -113,7 +114,7 @@ impl Session {
         joined(&[OF_RESPONSE, self.numbers.as_bytes(), &number, status, cluster, digest])
     }
 
-    /// What the signature of the next request covers.
+    /// The bytes that the signature of a request covers. `requests` must already count that request.
     fn head(&self, method: &Method, path: &str, headers: &HeaderMap) -> Vec<u8> {
         let number = self.requests.to_le_bytes();
         let to = identity::text(headers, &RAFT_TO);
@@ -132,6 +133,7 @@ impl Session {
     }
 }
 
+/// The path and query of a request.
 fn target<B>(request: &Request<B>) -> &str {
     request.uri().path_and_query().map_or("/", |path| path.as_str())
 }
@@ -334,6 +336,7 @@ impl BodySignature {
         is_signed(&session.keys, &parts, identity::text(trailers, &SIGNATURE))
     }
 
+    /// The session, the encoded number of the request, and the digest of the body.
     fn end(self) -> (Session, [u8; 8], digest::Digest) {
         let number = self.session.requests.to_le_bytes();
         (self.session, number, self.digest.finish())

@@ -25,10 +25,13 @@ pub(crate) struct StreamBody {
     hub: Arc<Hub>,
     link: Arc<Link>,
     kind: Kind,
+    /// Identifies this stream as the consumer of the link's queue, until another stream replaces it.
     generation: u64,
     encoder: Encoder,
+    /// The messages that were taken from the queue, and are about to be encoded.
     taken: VecDeque<Message>,
     buffer: BytesMut,
+    /// The timer for the heartbeats of an idle stream.
     beat: Interval,
     /// When something was last sent.
     sent: Instant,
@@ -43,6 +46,7 @@ impl StreamBody {
             // The last messages of the replaced stream may never arrive.
             hub.lost(&link);
         }
+        // `false` marks a stream from this member to the peer.
         link.opened(false);
         let id = format!("{:x}", link.id);
         tracing::info!(
@@ -77,6 +81,7 @@ impl Body for StreamBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
         let channel = this.link.channel(this.kind);
+        // `Over` means that another stream has replaced this one, or that the link is closed.
         if channel.take(this.generation, PIECE, &mut this.taken, context) == Take::Over {
             return Poll::Ready(None);
         }

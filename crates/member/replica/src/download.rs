@@ -26,6 +26,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     let mut series = Series::new(link, window_bytes);
     let mut next = NextPiece { accepts_pairs: true, ..NextPiece::default() };
     loop {
+        // Waits for the oldest response. None means that there is room to send another request first.
         let Some(((), took, response)) = series.next(series.room(true)).await else {
             let turn = series.turn();
             // The first piece is short, since no other request can be sent until its response names the
@@ -39,11 +40,14 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             continue;
         };
         let Response { source, refusal, piece, .. } = response?;
+        // Later requests are for this very process, and may overlap.
         series.address(Some(&source));
         refusal.map_or(Ok(()), |refusal| Err(Error::Refused(refusal)))?;
         let piece = piece.ok_or_else(malformed)?;
+        // The duration and the size of the response decide the number and the size of later requests.
         series.measure(took, piece.bytes.len(), Backlog::Remains);
         next.transfer = piece.transfer;
+        // The source is still preparing the snapshot.
         if piece.meta.is_empty() {
             continue;
         }
@@ -58,6 +62,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             )));
         }
         next.offset += piece.bytes.len() as u64;
+        // The requests in flight continue while the piece is stored.
         series.drive(store(&meta, piece.clone())).await.map_err(|error| Error::Disk(error.to_string()))?;
         if next.offset >= piece.length {
             return Ok(meta);

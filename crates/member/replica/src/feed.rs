@@ -16,9 +16,10 @@ use crate::wire::Position;
 
 /// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
 const TAIL_BYTES: usize = 4 << 20;
-/// The time after which a silent replica counts as gone. `FORGET` is the time for which it is still listed.
-const GONE: Duration = Duration::from_secs(60);
-const FORGET: Duration = Duration::from_secs(24 * 60 * 60);
+/// The time after which a silent replica counts as gone. `FORGET_AFTER` is the time for which it is still
+/// listed.
+const GONE_AFTER: Duration = Duration::from_secs(60);
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the log is kept for a silent replica. One that installs a large snapshot is silent for minutes.
 const KEEP_LOG: Duration = Duration::from_secs(600);
 /// The longest time that [`Feed::drain`] waits for followers, and the interval of its checks.
@@ -32,6 +33,7 @@ const MAX_REPORTS: usize = 10_000;
 /// The recent entries and the known replicas of a source. On a member without replicas it stays empty.
 #[derive(Default)]
 pub struct Feed {
+    /// Whether applied entries are kept in `tail`. That is so only while replicas send requests.
     is_active: AtomicBool,
     tail: Mutex<Tail>,
     /// The last index that was pushed or skipped to.
@@ -42,6 +44,7 @@ pub struct Feed {
     positions: Mutex<BTreeMap<u64, (Duration, u64)>>,
     /// The peer URLs of the direct followers, and when each was last reported.
     follower_urls: Mutex<BTreeMap<String, Duration>>,
+    /// The progress of each series of requests, so that they are served in order.
     pub(crate) turns: Turns,
 }
 
@@ -52,12 +55,13 @@ type Identity = (u64, String);
 struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// When the feed becomes inactive, unless a replica sends another request.
     active_until: Duration,
 }
 
 /// Whether a replica has stopped reporting for good, as far as its source can tell.
 pub fn is_gone(replica: &Replica) -> bool {
-    replica.silence >= GONE.as_secs_f64()
+    replica.silence >= GONE_AFTER.as_secs_f64()
 }
 
 impl Feed {
@@ -101,9 +105,9 @@ impl Feed {
         self.last.send_replace(applied);
     }
 
-    /// Keeps the feed active for another [`GONE`], because a replica has sent a request.
+    /// Keeps the feed active for another [`GONE_AFTER`], because a replica has sent a request.
     pub(crate) fn activate(&self, now: Duration) {
-        self.activate_until(now + GONE);
+        self.activate_until(now + GONE_AFTER);
     }
 
     /// Records that a follower has the entry `index`, or is fetching a snapshot at that index.
@@ -170,20 +174,23 @@ impl Feed {
         Some((Position::of(&base), entries))
     }
 
+    /// Stores the reports of the follower `from`: its own, and then those of the replicas behind it.
     pub(crate) fn note_reports(&self, from: u64, mut replicas: Vec<Replica>, now: Duration) {
         let from = (from, replicas.first().map(|sender| sender.name.clone()).unwrap_or_default());
         let mut reports = self.reports.lock();
-        // A replica without a volume returns under its name with another ID.
-        let is_kept = |id: &Identity, age| age < if id.1 == from.1 { GONE } else { FORGET };
+        // A replica without a persistent disk restarts with the same name and a new ID. So old reports with
+        // the sender's name are forgotten much sooner than others.
+        let is_kept = |id: &Identity, age| age < if id.1 == from.1 { GONE_AFTER } else { FORGET_AFTER };
         reports.retain(|id, (at, _)| *id != from && is_kept(id, now.saturating_sub(*at)));
         replicas.truncate(MAX_REPORTS.saturating_sub(reports.values().map(|(_, known)| known.len()).sum()));
         reports.insert(from, (now, replicas));
     }
 
+    /// Records the peer URLs that a direct follower has reported.
     pub(crate) fn note_follower_urls(&self, urls: Vec<String>, now: Duration) {
         if !urls.is_empty() {
             let mut known = self.follower_urls.lock();
-            known.retain(|_, at| now.saturating_sub(*at) < GONE);
+            known.retain(|_, at| now.saturating_sub(*at) < GONE_AFTER);
             let room = MAX_REPORTS.saturating_sub(known.len());
             known.extend(urls.into_iter().take(room).map(|url| (url, now)));
         }
@@ -192,7 +199,11 @@ impl Feed {
     /// The peer URLs of the direct followers that are not gone.
     pub(crate) fn follower_urls(&self, now: Duration) -> Vec<String> {
         let known = self.follower_urls.lock();
-        known.iter().filter(|(_, at)| now.saturating_sub(**at) < GONE).map(|(url, _)| url.clone()).collect()
+        known
+            .iter()
+            .filter(|(_, at)| now.saturating_sub(**at) < GONE_AFTER)
+            .map(|(url, _)| url.clone())
+            .collect()
     }
 
     /// The replicas that follow this process, directly or not, by ID. A replica that has changed its source
@@ -203,9 +214,10 @@ impl Feed {
             let age = now.saturating_sub(*at);
             let overdue = age.saturating_sub(3 * REPORT_INTERVAL);
             for replica in replicas {
+                // `silence` is the number of seconds since the replica itself made the report.
                 let silence = replica.silence + age.as_secs_f64();
                 let identity = (replica.id, replica.name.clone());
-                if silence < FORGET.as_secs_f64()
+                if silence < FORGET_AFTER.as_secs_f64()
                     && newest.get(&identity).is_none_or(|known| silence < known.silence)
                 {
                     let lag = if overdue.is_zero() { replica.lag } else { replica.lag + age.as_secs_f64() };
@@ -244,7 +256,7 @@ mod tests {
         assert!(feed.read(6, 10, usize::MAX).is_none());
         assert_eq!(feed.read(7, 10, usize::MAX).map(|(_, entries)| entries.len()), Some(2));
         assert_eq!(feed.read(7, 10, 1).map(|(_, entries)| entries.len()), Some(1));
-        feed.push(&entry(10), || 2 * GONE);
+        feed.push(&entry(10), || 2 * GONE_AFTER);
         assert!(feed.read(9, 10, usize::MAX).is_none());
     }
 
@@ -275,8 +287,8 @@ mod tests {
     fn the_log_is_kept_for_the_slowest_active_follower() {
         let feed = Feed::default();
         feed.note_position(1, 5, Duration::ZERO);
-        feed.note_position(2, 9, GONE);
-        let needed = [GONE, KEEP_LOG, 2 * KEEP_LOG].map(|now| feed.needed_after(now));
+        feed.note_position(2, 9, GONE_AFTER);
+        let needed = [GONE_AFTER, KEEP_LOG, 2 * KEEP_LOG].map(|now| feed.needed_after(now));
         assert_eq!(needed, [Some(5), Some(9), None]);
     }
 }

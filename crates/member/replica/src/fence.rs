@@ -128,14 +128,15 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     if let Some(incarnation) = granted(&host.applied_lineage(), claim) {
         return Ok(incarnation);
     }
+    // The cluster has not handed over to this claim. The most specific error is returned.
     changed?;
     own_fence(host, claim)?;
     Err(FenceError::Overtaken)
 }
 
-/// Lifts the fence, or invalidates the fence that a promotion is about to raise. Returns false if there was
-/// none. `knows_fences` checks whether all members support fences. If not, no promotion can raise one, and
-/// the entry would stop those members.
+/// Lifts the fence. Each fence has a number, which a lift increments, so this also invalidates a fence that a
+/// promotion is about to raise. Returns false if there was none. `knows_fences` checks whether all members
+/// support fences. If not, no promotion can raise one, and the entry would stop those members.
 ///
 /// # Errors
 /// The cluster is still fenced, or that is unknown.
@@ -143,6 +144,8 @@ pub async fn revert(
     host: &impl FenceHost,
     knows_fences: impl Future<Output = Result<bool, FenceError>>,
 ) -> Result<bool, FenceError> {
+    // The name of the replica for which the fence is raised, if any. After a handover it fails, since that
+    // cannot be reverted.
     let fenced_for = || match host.applied_lineage().fence {
         Some(Fence { name, successor: Some(_), .. }) => Err(FenceError::HandedOver(name)),
         fence => Ok(fence.map(|fence| fence.name)),

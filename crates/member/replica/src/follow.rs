@@ -49,6 +49,7 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut failures = 0;
     let mut was_slow = false;
     loop {
+        // If the cluster has handed over, this waits for a source in the promoted cluster.
         upstream.turn_to_successor(host).await;
         let (url, before) = (upstream.wanted.borrow().clone(), upstream.position());
         let error = follow_source(host, upstream, &url).await;
@@ -58,6 +59,7 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
             upstream.state.lock().diverged.insert(Url::clone(&url));
         }
         upstream.give_up(&url, &error);
+        // Counts the consecutive sources that have failed. Any progress starts the count again.
         failures = if upstream.position() == before { failures + 1 } else { 1 };
         was_slow |= error == Error::TimedOut;
         if matches!(error, Error::Disk(_)) {
@@ -75,7 +77,8 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
 }
 
 /// Marks this replica's history as abandoned if a source has continued with another history. It is called
-/// only once all sources have failed, since a single such source may be a stray copy of the cluster.
+/// only once all sources have failed, since a single such source may be an old copy of the cluster that was
+/// started by mistake. `disowned` is the refusal of such a source.
 fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut state = upstream.state.lock();
     if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
@@ -85,7 +88,7 @@ fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     publish(host, upstream);
 }
 
-/// Doubles the time limit of requests. Returns false if the limit is at its maximum already.
+/// Doubles the time for which a source may be silent. Returns false if the limit is at its maximum already.
 fn raise_limit(upstream: &Upstream) -> bool {
     let limit = &mut upstream.state.lock().limit;
     std::mem::replace(limit, (2 * *limit).min(LONGEST_LIMIT)) < LONGEST_LIMIT
@@ -120,8 +123,10 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
 /// Fetches and stores entries until a request fails.
 async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url: &'a Url) -> Error {
     let mut reported: Option<Duration> = None;
-    // Each request carries, as its note, an index that the source must reach while it holds the request.
-    let mut ask = |series: &mut Series<'a, H, u64, _>, position| {
+    // Sends the next request for entries. The series stores a `needed` index with it: the last read index,
+    // which is known to be committed. A source that has no new entries although that index is higher is
+    // behind the cluster.
+    let mut request_entries = |series: &mut Series<'a, H, u64, _>, position| {
         // The first request only checks the position, since no other request can be sent until it returns.
         let turn = Some(if reported.is_some() { series.turn() } else { Turn::default() });
         let (reports, needed) = if reported.is_none_or(|at| host.now() >= at + REPORT_INTERVAL) {
@@ -137,8 +142,9 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
     let mut received = upstream.position();
     let mut batch = Vec::new();
     loop {
+        // Waits for the oldest response. None means that there is room to send another request first.
         let Some((needed, took, response)) = series.next(series.room(true)).await else {
-            ask(&mut series, received);
+            request_entries(&mut series, received);
             continue;
         };
         let response = match response {
@@ -158,23 +164,27 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         };
         series.measure(took, entries.iter().map(Entry::size).sum(), backlog);
         batch.extend(entries);
+        // Later requests are for this very process, and may overlap.
         series.address(Some(&response.source));
         attach(upstream, url, response, took);
         publish(host, upstream);
 
         let count = batch.len();
+        // If the next response has arrived already, its entries share the sync with these.
         if series.peek().is_some_and(|next| count + next.entries.len() <= MAX_ENTRIES)
             && batch.iter().map(Entry::size).sum::<usize>() < SYNC_BYTES
         {
             continue;
         }
         if count > 0 {
+            // While the entries are stored, further requests are sent whenever there is room, if the source
+            // is distant enough for overlapping requests.
             let mut stored = pin!(store(host, upstream, std::mem::take(&mut batch), received).map(|()| true));
             while !series
                 .drive(clock::race(&mut stored, series.room(series.overlaps()).map(|()| false)))
                 .await
             {
-                ask(&mut series, received);
+                request_entries(&mut series, received);
             }
         }
         if host.lineage().successor().is_some() {
@@ -224,11 +234,13 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     }
     if source.leader != 0 {
         state.problems.remove(url);
+        // A source with an empty path is a member, and any other is a replica.
         state.learned.record_role(&upstream.named, url, source.path.is_empty());
     }
     if source.leader != 0 && !source.is_abandoned {
         (state.disowned, state.learned.abandoned) = (None, None);
     }
+    // The time limit rises with a slow request at once, and falls gradually.
     state.limit = (3 * took).max(state.limit * 7 / 8).clamp(SHORTEST_LIMIT, LONGEST_LIMIT);
     state.source = Some(source);
     state.diverged.remove(url);
@@ -236,6 +248,7 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     use_source(upstream, url);
 }
 
+/// Makes `url` the source to which reads and writes are forwarded.
 fn use_source(upstream: &Upstream, url: &Url) {
     if upstream.attached.send_if_modified(|attached| attached.replace(Url::clone(url)).as_ref() != Some(url))
     {
@@ -267,6 +280,8 @@ async fn catch_up(
         match succession.filter(|succession| succession.fits(&host.lineage()) && succession.index > last) {
             Some(succession) => {
                 let position = Position { index: succession.index, term: succession.term, checksum: None };
+                // This replica's own followers fetch the last entries first, so that they need no snapshot
+                // either.
                 host.feed().drain(host, last).await;
                 host.succeed(succession).await?;
                 position
@@ -315,6 +330,7 @@ async fn read(
     url: Url,
     mut readers: Vec<Reader>,
 ) -> Result<Response, Error> {
+    // `timeouts().0` is the election timeout.
     let time_limit = upstream.state.lock().limit.max(host.timeouts().0);
     let leave_if_slow = async {
         host.sleep(time_limit).await;
@@ -348,6 +364,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut series = Series::new(host, 0);
     let mut used = Err(Error::TimedOut);
     loop {
+        // The value that the series stores with each request is the size of its commands.
         let room = series.room(series.notes().sum::<usize>() < WRITE_WINDOW);
         let due = async {
             room.await;
@@ -358,6 +375,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
         if let Some((_, took, result)) = series.next(due).await {
             match result {
                 Ok(_) => series.measure(took, 0, Backlog::Unknown),
+                // Without an addressed source, requests no longer overlap.
                 Err(_) => series.address(None),
             }
             continue;
@@ -448,6 +466,7 @@ async fn publish_when_late(host: &impl ReplicaHost, upstream: &Upstream) {
     }
 }
 
+/// Shows clients the term and the leader, or no leader while the replica is not current.
 fn publish(host: &impl ReplicaHost, upstream: &Upstream) {
     let is_current = upstream.is_current(host.now());
     let state = upstream.state.lock();

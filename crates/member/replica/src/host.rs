@@ -10,7 +10,8 @@ use raft::{Entry, Term};
 use crate::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, Response};
 use crate::{Feed, Upstream};
 
-/// Why a request to a source has failed. The text follows the URL of the source.
+/// Why a request to a source has failed. The text continues a sentence that begins with the URL of the
+/// source.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The source has responded with a refusal.
@@ -103,8 +104,8 @@ pub trait ReplicaHost: Host {
     /// [`Feed::skip_to`].
     fn install(&self, url: &str, request: Request) -> impl Future<Output = Result<Position, Error>>;
 
-    /// Durably turns this replica's data into the first state of the promoted cluster, without a snapshot,
-    /// and calls [`Feed::skip_to`].
+    /// After the planned promotion of another replica, durably turns this replica's data into the first state
+    /// of the new cluster, as `succession` describes it. This needs no snapshot, and calls [`Feed::skip_to`].
     fn succeed(&self, succession: Succession) -> impl Future<Output = Result<(), Error>>;
 
     /// The memory for entries that are requested and not yet stored.

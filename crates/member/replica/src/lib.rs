@@ -26,7 +26,10 @@
 //! is first *fenced*, so that it refuses writes, and then *hands over* to the replica. A *failover* is a
 //! promotion without the old cluster. The *incarnation* is a random ID of a cluster's history, which changes
 //! with each restore, forced start and promotion. The *lineage* is the replicated record of the incarnation,
-//! its predecessor and the fence.
+//! its predecessor and the fence. A replica's history is *abandoned* if its sources have continued with
+//! another one, as after a restore. A *follower* of a source is a replica that fetches directly from it, and
+//! sends it status *reports*. A *series* is a sequence of requests that may be in flight together, and a
+//! request's *turn* is its place in the series.
 //!
 //! # What a source checks
 //!

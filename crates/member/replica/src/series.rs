@@ -22,6 +22,7 @@ use crate::wire::{Position, Reason, Refusal, Response, Source, Turn};
 /// [`Series::drive`].
 pub(crate) struct Series<'a, L, T, F> {
     link: &'a L,
+    /// Decides how many requests may be in flight, their size and their pace.
     window: Window,
     /// The turn of the next request.
     turn: Turn,
@@ -31,10 +32,12 @@ pub(crate) struct Series<'a, L, T, F> {
     last_sent: Duration,
 }
 
+/// A request whose result the caller has not taken yet.
 struct Flight<T, F> {
     note: T,
     sent: Duration,
     future: Pin<Box<F>>,
+    /// The duration and the result, once the request has completed.
     ended: Option<(Duration, Result<Response, Error>)>,
 }
 
@@ -54,7 +57,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         }
     }
 
-    /// Addresses later requests to `source`, and lets them overlap if there is one.
+    /// Addresses later requests to the process `source`, and lets them overlap. With None, any process may
+    /// respond, and one request is sent at a time.
     pub(crate) fn address(&mut self, source: Option<&Source>) {
         self.turn.source = source.map_or(0, |source| source.id);
         self.window.allow_overlap(self.turn.source != 0);
@@ -89,6 +93,7 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         let link = self.link;
         let most = self.window.connections();
         let mut active = self.active.subscribe();
+        // `gap` is the pause after the last request, or None if no further request may be open.
         let due = self.window.gap(self.flights.len()).filter(|_| is_wanted).map(|gap| self.last_sent + gap);
         async move {
             if due.is_none() || active.wait_for(|active| *active < most).await.is_err() {
@@ -101,6 +106,7 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         }
     }
 
+    /// Adds a request, which must have the turn that [`Series::turn`] has just returned.
     pub(crate) fn push(&mut self, note: T, request: F) {
         self.turn.number += 1;
         self.last_sent = self.link.now();
@@ -157,6 +163,7 @@ pub(crate) struct Cursor {
     /// The bytes by which a large entry has exceeded the requested size. The next requests get that much
     /// less.
     pub(crate) excess: u64,
+    /// The bytes of the snapshot that were sent.
     pub(crate) offset: u64,
 }
 
@@ -194,6 +201,7 @@ impl Turns {
         });
     }
 
+    /// The progress of the series of `turn`. A new series is added, and long unused ones are dropped then.
     fn find(&self, turn: Turn, now: Duration) -> watch::Sender<Served> {
         let mut all = self.0.lock();
         if !all.contains_key(&turn.series) {

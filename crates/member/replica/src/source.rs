@@ -30,6 +30,8 @@ pub async fn respond(host: &impl Host, request: Request) -> Response {
     let turn = request.turn;
     let mut cursor = Cursor { position: request.position, ..Cursor::default() };
     let served = serve(host, request, &mut cursor).await;
+    // The outcome is recorded for the next request of the series. Requests without an addressed source do not
+    // overlap.
     if let Some(turn) = turn.filter(|turn| turn.source != 0) {
         host.feed().turns.end(turn, served.as_ref().map(|_| cursor).map_err(Refusal::clone), host.now());
     }
@@ -66,17 +68,20 @@ fn applied(host: &impl Host) -> u64 {
 
 /// Serves a request in its turn, and moves `cursor` to the end of the response.
 async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> Result<Response, Refusal> {
+    // A request without a call only asks what this source is, and for its other followers.
     let Some(call) = request.call.take() else {
         let is_ours = (request.cluster_id, request.incarnation) == (host.ids().0, host.lineage().incarnation);
         let followers = if is_ours { host.feed().follower_urls(host.now()) } else { Vec::new() };
         return Ok(Response { followers, ..Response::default() });
     };
     let held_until = host.now() + HOLD;
+    // A request that was sent while the previous one was in flight continues where that one has ended.
     if let Some(turn) = request.turn.filter(|turn| turn.waits) {
         *cursor = host.feed().turns.wait(host, turn).await?;
     } else if let Call::Snapshot(next) = &call {
         cursor.offset = next.offset;
     }
+    // This process may be unfit as a source at present.
     host.obstacle().map_or(Ok(()), Err)?;
     check(host, &request, &call)?;
     match (call, host.upstream()) {
@@ -123,6 +128,7 @@ fn diverged(position: Position) -> Refusal {
 fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal> {
     let own = describe(host);
     let incompatible = |text: String| Err(Refusal::new(Reason::Incompatible, text));
+    // `path` has the IDs of the replicas through which this source gets its entries, and its own.
     if own.path.contains(&request.replica) || request.hops > MAX_HOPS {
         return incompatible(
             "is this replica itself, a copy of its data directory, or a replica that follows it; replicas \
@@ -131,6 +137,7 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
         );
     }
     let is_snapshot = matches!(call, Call::Snapshot(_));
+    // A replica without data may fetch a snapshot of any cluster.
     if request.cluster_id == 0 && is_snapshot {
         return Ok(());
     }
@@ -141,7 +148,9 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
             own.cluster_id, request.cluster_id
         ));
     }
-    // A replica of the cluster from before the promotion gets no entries, so it could not respond to writes.
+    // `continues` is true if this source's cluster has replaced the replica's in a planned promotion. Such a
+    // replica gets no entries until it has switched to the new incarnation. Its writes are refused too, since
+    // it would never see their entries.
     let needs_entries = matches!(call, Call::Feed(_) | Call::Propose(_));
     if request.incarnation == own.incarnation || own.continues(request.incarnation) && !needs_entries {
         Ok(())
@@ -158,6 +167,7 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
     }
 }
 
+/// Responds with the next piece of a snapshot, and keeps the log that the replica will need after it.
 async fn snapshot(
     host: &impl Host,
     request: Request,
@@ -186,6 +196,7 @@ fn note_reports(host: &impl Host, from: u64, mut replicas: Vec<Replica>) {
     }
 }
 
+/// Responds with the entries after the cursor. If there are none, it waits for some until `held_until`.
 async fn feed(
     host: &impl Host,
     request: &Request,
@@ -195,8 +206,10 @@ async fn feed(
 ) -> Result<Response, Refusal> {
     let feed = host.feed();
     let position = cursor.position;
-    let (waits, asked) = request.turn.map_or((false, MAX_BYTES as u64), |turn| (turn.waits, turn.bytes));
-    let bytes = asked.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
+    let (waits, requested_bytes) =
+        request.turn.map_or((false, MAX_BYTES as u64), |turn| (turn.waits, turn.bytes));
+    // `excess` is the number of bytes by which earlier responses have exceeded their requests.
+    let bytes = requested_bytes.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
     feed.activate(host.now());
     feed.note_position(request.replica, request.position.index, host.now());
     // A replica's first request has its report. It is not held, so that the replica can use this source at
@@ -212,7 +225,7 @@ async fn feed(
         false => entries_after(host, request, position, bytes).await?,
     };
     let sent: usize = entries.iter().map(raft::Entry::size).sum();
-    cursor.excess = (cursor.excess + sent as u64).saturating_sub(asked);
+    cursor.excess = (cursor.excess + sent as u64).saturating_sub(requested_bytes);
     cursor.position = entries.last().map_or(position, Position::of);
     note_reports(host, request.replica, replicas);
     feed.note_follower_urls(peer_urls, host.now());
@@ -235,6 +248,8 @@ async fn entries_after(
         if planted::is("source-behind") {
             return Err(Refusal::new(Reason::NeedsSnapshot, "has another position"));
         }
+        // A member with a leader finds out by a read index whether it is merely behind, or its cluster lacks
+        // the replica's entry. It waits for about half an election timeout.
         if host.upstream().is_none() && host.leadership().1 != 0 {
             let limit = HOLD.max(host.timeouts().0 / 2);
             let confirmed = clock::timeout(host, limit, host.serve_as_member(Call::ReadIndex(()))).await;
@@ -246,7 +261,7 @@ async fn entries_after(
         }
         return Err(Refusal::new(Reason::Unavailable, "is behind this replica"));
     }
-    let is_level = applied(host) == position.index;
+    let is_at_position = applied(host) == position.index;
     let found = match host.feed().read(position.index, MAX_ENTRIES, bytes) {
         Some(found) => Some(found),
         None => read_log(host, position.index, bytes).await?,
@@ -256,7 +271,7 @@ async fn entries_after(
     match found {
         Some((own, _)) if !own.matches(position) => Err(diverged(position)),
         Some((_, entries)) if bytes > 0 => Ok(entries),
-        None if !is_level => Err(Refusal::new(
+        None if !is_at_position => Err(Refusal::new(
             Reason::NeedsSnapshot,
             "no longer has the Raft log entries that this replica needs, so the replica must fetch a \
              snapshot",
@@ -273,6 +288,7 @@ async fn read_log(
 ) -> Result<Option<(Position, Vec<raft::Entry>)>, Refusal> {
     let Some((term, mut entries)) = host.read_log(after, bytes).await? else { return Ok(None) };
     entries.truncate(MAX_ENTRIES);
+    // The entry `after` itself is read for its checksum. It may be missing at the start of the log.
     let base = host.read_log(after.saturating_sub(1), 0).await?;
     let base = base.and_then(|(_, found)| found.first().map(Position::of)).filter(|base| base.index == after);
     Ok(Some((base.unwrap_or(Position { index: after, term: term.0, checksum: None }), entries)))

@@ -45,12 +45,14 @@ impl Upstream {
         self.state.lock().learned.clone()
     }
 
+    /// Updates the known members from the applied member list, and from the URLs of a promoted replica.
     fn learn(&self, host: &impl ReplicaHost) {
         let mut members = host.member_urls();
         let is_current = self.is_current(host.now());
         let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
-        // The roles come from the member list, since a member that is down cannot report its own.
+        // These URLs are recorded as members' from the member list, since a member that is down cannot report
+        // that itself.
         for url in members.iter().filter(|_| is_current) {
             learned.record_role(&self.named, url, true);
         }
@@ -101,6 +103,7 @@ pub async fn find_successor(
                     Ok(_) => failed(url, &Error::Refused(Refusal::new(Reason::Unavailable, NO_SUCCESSOR))),
                     Err(error) => failed(url, &error),
                 }
+                // The pause grows with the duration of the search.
                 host.sleep(((host.now() - began) / 20).clamp(SEARCH_PAUSES.0, SEARCH_PAUSES.1)).await;
             }
         }));
@@ -135,6 +138,7 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
         let mut state = upstream.state.lock();
         state.learned.other_replicas.retain(|source, _| urls.iter().any(|url| **url == **source));
         let mut better = None;
+        // True for the URLs before the one in use.
         let mut ranks_higher = true;
         for (url, response) in urls.iter().zip(responses) {
             ranks_higher &= *url != used;
@@ -142,9 +146,12 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
             if (source.cluster_id, source.incarnation) != (cluster_id, incarnation) || source.leader == 0 {
                 continue;
             }
+            // A source with an empty path is a member. Any other is a replica, whose path lists the replicas
+            // that it depends on.
             state.learned.record_role(&upstream.named, url, source.path.is_empty());
             followers.retain(|follower| !own.contains(follower));
             state.learned.other_replicas.insert(url.to_string(), followers);
+            // The source must neither follow this replica, nor have shown another history.
             let is_usable = !source.path.contains(&id) && !state.diverged.contains(url);
             if ranks_higher && is_usable && state.learned.is_worth_a_change(&upstream.named, &used, url) {
                 better.get_or_insert(Url::clone(url));

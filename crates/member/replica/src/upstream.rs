@@ -55,6 +55,7 @@ pub struct Upstream {
     pub(crate) attached: watch::Sender<Option<Url>>,
     /// The source that the replica follows next, or already follows.
     pub(crate) wanted: watch::Sender<Url>,
+    /// The reads that wait for the next request for a read index.
     pub(crate) readers: Mutex<Vec<Reader>>,
     pub(crate) has_readers: Notify,
     /// The commands that wait to be forwarded, and their total size.
@@ -65,6 +66,7 @@ pub struct Upstream {
 pub(crate) struct State {
     /// The last entry on this replica's disk.
     pub(crate) position: Position,
+    /// What the replica has learned about members and other replicas, and keeps across restarts.
     pub(crate) learned: LearnedPeers,
     /// The last response of the source in use. None during a snapshot.
     pub(crate) source: Option<Source>,
@@ -83,6 +85,7 @@ pub(crate) struct State {
     /// The refusal of a source that has continued with another history, until a source serves the replica
     /// again.
     pub(crate) disowned: Option<String>,
+    /// The present time for which a source may be silent.
     pub(crate) limit: Duration,
 }
 
@@ -270,20 +273,21 @@ impl Upstream {
     pub(crate) async fn source(&self, host: &impl Host) -> Result<Url, Error> {
         let mut attached = self.attached.subscribe();
         let waiting = async { attached.wait_for(Option::is_some).await.ok().and_then(|url| url.clone()) };
-        let patience = async {
+        let time_limit = async {
             host.sleep(SHORTEST_LIMIT / 2).await;
             if host.lineage().successor().is_some() {
                 host.sleep(self.max_lag.saturating_sub(SHORTEST_LIMIT / 2)).await;
             }
             None
         };
-        let at = clock::race(waiting, patience).await;
+        let at = clock::race(waiting, time_limit).await;
         at.ok_or_else(|| Error::Unreachable("this replica is not connected to any source".to_owned()))
     }
 
-    /// Sends a request to the source `url`, and cancels it if the replica switches to another source.
-    /// Commands get more time then, since they cannot be repeated without a response. The feed detects a
-    /// silent source, so other calls wait as long as a client does.
+    /// Sends a request to the source `url`, and cancels it if the replica switches to another source. A
+    /// request with commands is cancelled only after a further delay, since commands with an unknown outcome
+    /// cannot be repeated. Only requests for entries have the short time limit that detects a silent source.
+    /// All others wait as long as a client does.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
@@ -295,7 +299,7 @@ impl Upstream {
         let is_feed = matches!(request.call, Some(Call::Feed(_)));
         let has_commands = matches!(request.call, Some(Call::Propose(_)));
         let limit = self.state.lock().limit;
-        let abandoned = async move {
+        let cancelled = async move {
             match is_feed {
                 true => drop(wanted.wait_for(|wanted| wanted != url).await),
                 false => drop(attached.wait_for(|attached| attached.as_ref() != Some(url)).await),
@@ -305,8 +309,9 @@ impl Upstream {
             }
             Err(Error::TimedOut)
         };
+        // `timeouts().1` is the time for which a client's request waits.
         let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
-        let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
+        let mut response = clock::race(host.send(url, request, limit), cancelled).await?;
         // The source still belongs to the cluster that this replica's cluster has replaced. It cannot know
         // that, so its own refusal would give wrong advice.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
@@ -344,6 +349,7 @@ pub async fn call(host: &impl Host, upstream: &Upstream, call: Call) -> Result<R
     relay(host, upstream, call, 0).await
 }
 
+/// As [`call`], for a call that `hops` replicas have passed on already.
 pub(crate) async fn relay(
     host: &impl Host,
     upstream: &Upstream,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 /// The most requests in flight.
 const MAX_WIDTH: u32 = 8;
-/// The number of widths by which later responses may be ahead of the oldest one, so that a slow connection
-/// does not stop the others.
+/// Responses are processed in order, so those that arrive early stay open. About this many times the width
+/// may be open, so that one slow connection does not stop the others.
 const AHEAD: usize = 3;
 /// The shortest time between two requests in flight. A near source gets one at a time, which costs it the
 /// least.
@@ -49,8 +49,10 @@ pub(crate) struct Window {
     memory: usize,
     max_width: u32,
     /// The number of connections that the link has room for.
-    shares: usize,
+    link_connections: usize,
+    /// The estimated round-trip time. None before the first response.
     round_trip: Option<Duration>,
+    /// The bytes that would arrive in [`PIECE_TIME`] at the measured rate.
     bytes: usize,
     backlog: Backlog,
     /// Whether the source has much more data. After a short response, the remaining data has only just
@@ -65,7 +67,7 @@ impl Window {
         Window {
             memory,
             max_width: MAX_WIDTH,
-            shares: 1,
+            link_connections: 1,
             round_trip: None,
             bytes: FIRST_BYTES,
             backlog: Backlog::Unknown,
@@ -93,16 +95,17 @@ impl Window {
             let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
             // One connection more than the measured rate fills, since on a long or lossy link each connection
             // is slow by itself.
-            self.shares = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
+            self.link_connections = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
         } else if backlog == Backlog::Unknown {
-            self.shares = usize::MAX;
+            // Reads and writes are small, so the bandwidth does not limit their number.
+            self.link_connections = usize::MAX;
         }
         self.backlog = backlog;
         self.is_far_behind = backlog == Backlog::Remains && !(1..FIRST_BYTES / 2).contains(&size);
         self.wanted = match backlog {
             Backlog::Unknown | Backlog::Remains => usize::MAX,
-            // A prompt response with entries allows one more open request than before it, and any other one
-            // fewer.
+            // `open + 1` requests were open before this response. A prompt response with entries raises that
+            // number by one. An empty or a late one lowers it by one.
             Backlog::Sent(1..) if took < round_trip + SHORT_HOLD => open + 2,
             Backlog::Sent(_) => open.max(1),
         };
@@ -110,7 +113,7 @@ impl Window {
 
     /// The number of requests that may be in flight.
     pub(crate) fn connections(&self) -> usize {
-        self.shares.min(self.width() as usize)
+        self.link_connections.min(self.width() as usize)
     }
 
     /// The number of requests that may be in flight on a link with enough bandwidth.
@@ -137,6 +140,7 @@ impl Window {
         })
     }
 
+    /// The most requests that may be open.
     fn most_open(&self) -> usize {
         1 + AHEAD * (self.width() as usize - 1)
     }

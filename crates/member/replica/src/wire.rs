@@ -73,8 +73,8 @@ pub struct Request {
     /// The replica's last entry.
     #[prost(message, required, tag = "4")]
     pub position: Position,
-    /// The number of replicas that have relayed the request. With `promoted`: 1 if the receiver must not pass
-    /// it on.
+    /// The number of replicas that have relayed the request. In a request that has the field `promoted`, 1
+    /// means that the receiver must not pass the request on.
     #[prost(uint32, tag = "5")]
     pub hops: u32,
     /// Without a call: the name of the replica, which is about to be promoted without a fence.
@@ -186,7 +186,7 @@ pub struct Hash {
     /// The compacted revision at that time.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
-    /// [`apply::STATE_FORMAT`].
+    /// The version of the computation of `states`: [`apply::STATE_FORMAT`].
     #[prost(uint32, tag = "4")]
     pub state_format: u32,
     /// The checksums of users, roles, leases and members, by index.
@@ -232,7 +232,8 @@ pub struct NextPiece {
     /// The bytes that the replica wants at a time; 0 leaves that to the source.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Always true, since a source of 0.8.0 refuses a replica that leaves it out.
+    /// Whether the replica accepts snapshots in Cairn's own format. Always true, since a source of release
+    /// 0.8.0 refuses a replica that leaves it out.
     #[prost(bool, tag = "4")]
     pub accepts_pairs: bool,
 }
@@ -307,10 +308,10 @@ pub struct Source {
     /// [`apply::Lineage::incarnation`].
     #[prost(fixed64, tag = "3")]
     pub incarnation: u64,
-    /// [`apply::Lineage::predecessor`].
+    /// The incarnation whose replica was promoted to this cluster, or 0.
     #[prost(fixed64, tag = "4")]
     pub predecessor: u64,
-    /// [`apply::Lineage::is_continuous`].
+    /// Whether the predecessor has handed over, so that this incarnation has all its revisions.
     #[prost(bool, tag = "5")]
     pub is_continuous: bool,
     /// The IDs of the replicas through which this source gets entries, and its own ID if it is a replica.
@@ -326,7 +327,8 @@ pub struct Source {
     /// Its applied index.
     #[prost(uint64, tag = "9")]
     pub applied: u64,
-    /// Always true, since a replica of 0.8.0 refuses a source that leaves it out.
+    /// Whether the source serves a series in order. Always true, since a replica of release 0.8.0 refuses a
+    /// source that leaves it out.
     #[prost(bool, tag = "10")]
     pub keeps_turns: bool,
     /// Whether it is a replica whose history its own source has abandoned.
@@ -370,7 +372,7 @@ pub struct Refusal {
     /// A [`Reason`].
     #[prost(enumeration = "Reason", tag = "1")]
     pub reason: i32,
-    /// The explanation for operators. It follows the URL of the source.
+    /// The explanation for operators. It continues a sentence that begins with the URL of the source.
     #[prost(string, tag = "2")]
     pub text: String,
     /// For a replica of the cluster that the source's promotion has replaced: the [`apply::Succession`] as

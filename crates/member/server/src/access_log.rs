@@ -106,6 +106,7 @@ impl AccessLog {
         if applied.op != Op::LeaseRevoke || applied.id != 0 {
             return;
         }
+        // Each event is the deletion of one key. A lease without keys is not logged.
         let Some((revision, events)) = applied.events.as_ref().filter(|(_, events)| !events.is_empty())
         else {
             return;

@@ -53,6 +53,7 @@ struct Records {
     /// This queue and `lease_ends` are sorted by revision.
     writes: VecDeque<(i64, Write)>,
     lease_ends: VecDeque<(i64, LeaseEnd)>,
+    /// Recent clients, each in the slot that its hash selects.
     cache: Vec<Option<Arc<Client>>>,
 }
 
@@ -75,14 +76,14 @@ impl Authors {
     }
 
     /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys,
-    /// another client has created that revision. So the record counts only if `lease_ends` has the same lease
-    /// at that revision.
+    /// another client has created that revision. So `writer` counts as the author only if `lease_ends` shows
+    /// that this lease has created the revision. A `lease` of 0 records an ordinary write.
     pub fn revoked(&self, revision: i64, lease: i64, writer: Writer<'_>) {
-        let cut = |name: &[u8]| name.len().min(NAME_BYTES);
+        let kept_length = |name: &[u8]| name.len().min(NAME_BYTES);
         let user = writer.user.as_bytes();
         let agent = writer.user_agent;
-        let user = &user[..cut(user)];
-        let agent = &agent[..cut(agent)];
+        let user = &user[..kept_length(user)];
+        let agent = &agent[..kept_length(agent)];
         let address = writer.address;
         let bits = match address {
             Some(IpAddr::V4(address)) => address.to_bits().into(),
@@ -93,6 +94,7 @@ impl Authors {
         let mut records = self.0.lock();
         records.cache.resize(CACHE_SLOTS, None);
         let slot = &mut records.cache[hash as usize % CACHE_SLOTS];
+        // Evicts another client whose hash selects the same slot.
         slot.take_if(|client| (&*client.user, &*client.user_agent, client.address) != (user, agent, address));
         let new = || Arc::new(Client { user: user.into(), address, user_agent: agent.into() });
         let client = Arc::clone(slot.get_or_insert_with(new));

@@ -229,10 +229,14 @@ pub fn open(config: &Config) -> Result<Opened, StartError> {
     let (stored, remotes) = open_stored(config, &mut closing, is_new)?;
     let backend = closing.0.clone().expect("the database is open");
     write_readme(&dir);
+    // Moves the record of a repair from the path that earlier releases used.
     move_record(config);
     backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));
+    // Records whether this start has `--force-new-cluster`, so that the next start can detect a leftover
+    // flag.
     forgotten_force::record(config);
     // No leader has written to such a log: it is the first log of an initial member, or comes from a restore.
+    // Such a log starts in term 1, and has no further entries.
     let has_first_state = stored.log_start.1 == Term(1) && stored.log.entries.is_empty();
     let is_unused = is_new || has_first_state && !config.duties.force_new_cluster;
     let state = dir.state()?;
@@ -250,11 +254,13 @@ pub fn open(config: &Config) -> Result<Opened, StartError> {
 /// does not name yet.
 fn open_stored(
     config: &Config,
+    // The caller owns the guard, so that the database is closed safely after an error here.
     closing: &mut CloseGuard,
     is_new: bool,
 ) -> Result<(StoredMember, Vec<Other>), StartError> {
     let dir = config.dir();
     let state = dir.state()?;
+    // What is at `member/snap/db`, the path of etcd's database, before the database is opened.
     let holder = dir.db_hard_link()?;
     let backend = closing.0.insert(open_backend(config, is_new)?);
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
@@ -295,6 +301,7 @@ pub(crate) fn ordering(
     raft.limits = crate::memory::raft_limits(config, raft.limits);
     let node = startup::restore_node(raft, machine, (log_start, log), state, &config.duties);
     let mut node = node.map_err(|error| startup_error(config, error))?;
+    // Committed entries that wait to be applied may occupy only the log's share of the memory limit.
     node.limit_backlog(crate::memory::shares(config).log);
     Ok(Ordering::Raft(Box::new(node)))
 }
@@ -304,6 +311,7 @@ fn open_backend(config: &Config, is_new: bool) -> Result<Backend, StartError> {
     let opened = opened.unwrap_or_else(|_| {
         Err(backend::Error::Corrupt("the storage engine (redb) cannot parse the file".into()))
     });
+    // An existing member's file was a valid database once, so an unknown format means damage.
     let opened = opened.map_err(|error| if is_new { error } else { error.for_known_store() });
     opened.map_err(StartError::Backend)
 }
@@ -315,7 +323,9 @@ pub(crate) fn read_stored(config: &Config, backend: &Backend) -> Result<StoredMe
     stored.map_err(|error| error.into_start_error(config))
 }
 
-/// The position of a replica: `last`, or else the entry that its store has applied.
+/// The log position of a replica: that of `last`, the last unapplied entry of the WAL, or else
+/// `(index, term)`, the entry that its store has applied. That entry is read from the WAL if possible, for
+/// its checksum.
 fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) -> Position {
     let stored = || wal.reader().read(Index(index.0.saturating_sub(1)), index, 0).ok().flatten()?.1.pop();
     let position = last.cloned().or_else(stored).as_ref().map(Position::of);
@@ -445,6 +455,8 @@ fn finish_install(
 ) -> Result<(), StartError> {
     let dir = config.snapshot_dir();
     config.dir().disk().create_dir(&dir).map_err(|error| StartError::Io(dir.clone(), error))?;
+    // A snapshot that was already converted is *kept* beside the database, and is installed from there.
+    // Otherwise the received file is converted now.
     if let Some(meta) = snapshot
         && !apply::snapshot::finish_kept(backend, meta.index).map_err(StartError::Machine)?
     {

@@ -64,6 +64,7 @@ async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Byte
     }
     let method = request.method();
     match route {
+        // The requests of replicas.
         Route::Feed => crate::replicas::source::respond(member, &request).await,
         Route::Times | Route::Log if method != Method::POST => not_allowed(&Method::POST),
         Route::Log => log::respond(member, request.body()).await,
@@ -71,6 +72,7 @@ async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Byte
         Route::Report => reports::respond(member, &request).await,
         Route::Authors if method != Method::POST => not_allowed(&Method::POST),
         Route::Authors => authors::respond(member, request.body()),
+        // A replica serves no other route. If it was a member, its response names the current members' URLs.
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             controllers::calls::members::of_replica(
@@ -93,6 +95,7 @@ async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Byte
 async fn caller(member: &Member, route: Route, request: &Request<Bytes>) -> Caller {
     let caller = peer::caller(request);
     let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
+    // Only routes with the rule `Report` also admit a client with the role root.
     let is_root = route.rule() == Rule::Report
         && !caller.is_peer()
         && member.auth().is_enabled()

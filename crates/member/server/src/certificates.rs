@@ -49,6 +49,7 @@ pub(crate) fn own(member: &Member) -> Certificate {
     let config = member.config();
     let cluster = member.cluster();
     let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
+    // The member presents its certificate to all peers only if all peer URLs use TLS.
     let is_presented = cluster.members.values().flat_map(|one| &one.peer_urls).all(is_secure);
     let port = config.certificates.iter().find(|(port, _)| is_presented && *port == "peer");
     match port.and_then(|(_, port)| port.would_prove_peer(&config.peer_tls, config.client_tls.as_ref())) {
@@ -65,6 +66,7 @@ pub fn certificates(member: &Member) -> Certificates {
     let mut times = BTreeMap::new();
     let mut failures = BTreeSet::new();
     for (port, server) in &config.certificates {
+        // The peer port also has a client certificate, with which this member connects to its peers.
         let client = (*port == "peer").then_some(&config.peer_tls);
         failures.extend(server.failures().into_iter().chain(client.and_then(tls::Client::failure)));
         for one in

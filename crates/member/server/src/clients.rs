@@ -31,8 +31,8 @@ const KEY_BYTES: usize = 256;
 /// The watchers that are visited while a shard is locked once.
 const WATCHERS_PER_STEP: usize = 1_024;
 
-/// For how long a report that a client does not read stays valid. The memory budget is polled for such
-/// clients every five seconds.
+/// For how long a client is shown as not reading its responses, after [`OpenConnection::record_unread`]. That
+/// function is called every five seconds for as long as the client does not read.
 const UNREAD_VALIDITY: Duration = Duration::from_secs(6);
 
 /// The connections of a member.
@@ -63,6 +63,7 @@ pub struct OpenConnection {
 struct ConnectionState {
     user: Box<str>,
     user_agent: Box<str>,
+    /// The connection's watch streams, each with the shard that has its watchers.
     streams: BTreeMap<StreamKey, SharedShard>,
     /// When the client was last found with an unread response, and for how many seconds it had not read by
     /// then.
@@ -173,6 +174,7 @@ impl OpenConnection {
         let mut found = FoundWatches { limit, count: 0, furthest: Vec::new(), cutoff: None };
         let mut visited = 0;
         for ((_, stream), shard) in streams {
+            // The ID of the next watcher to visit. The shard is unlocked between two steps.
             let mut next = Some(i64::MIN);
             while let Some(from) = next.filter(|_| visited < most_visited) {
                 next = shard.lock().hub(|hub| {
@@ -241,6 +243,7 @@ fn shown_watch(member: &Member, keys: &KeyRange, unsent: i64) -> ClientWatch {
         KeyRange::From(_) => Bytes::from_static(b"\0"),
         KeyRange::Key(_) | KeyRange::Empty => Bytes::new(),
     };
+    // The number of revisions that the watch has not sent yet.
     let behind = (member.store().current_revision() + 1).saturating_sub(unsent).max(0);
     let written = (behind > 0).then(|| member.time_index().written(unsent)).flatten();
     let behind_seconds = written.map_or(0, |time| (backup::unix_time() - time).max(0)) as f64;

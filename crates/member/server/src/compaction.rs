@@ -15,13 +15,15 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::member::Member;
 
-/// The interval at which an idle compactor checks for a hash that was postponed.
+/// The interval at which an idle compactor runs anyway, to compute the hash of a compaction if it has
+/// postponed that.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state that requests and the compactor's thread share.
 #[derive(Default)]
 pub(crate) struct Compaction {
     pub(crate) progress: CompactionProgress,
+    /// The recent peak of the disk space that temporary files occupy.
     temporary_space: Mutex<kept_history::RecentPeak>,
     is_requested: Mutex<bool>,
     requested: Condvar,
@@ -50,6 +52,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
     let pause = member.config().compaction_sleep;
     while !stop.load(Ordering::Acquire) {
         match compactor.step(member)? {
+            // The next step needs a pause only while this thread gives way to clients.
             NextStep::AfterThrottle if !backend::pace::is_giving_way() => {}
             NextStep::AfterThrottle | NextStep::AfterSleep => std::thread::sleep(pause),
             NextStep::OnRequest => {
@@ -57,6 +60,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
                 // The compaction is flushed before its hash is computed, because a start does not hash a
                 // compaction that it finds in the database. So a hash that has crashed the process is not
                 // repeated.
+                // `is_due` is true if a compaction still has rows to remove.
                 if member.compaction.progress.is_due(member.store().compact_revision()) {
                     member.backend().flush_all().map_err(Failure::Backend)?;
                 }

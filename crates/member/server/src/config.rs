@@ -68,7 +68,7 @@ pub struct Config {
     /// `--ignore-unreadable-backups`: let a forced start, a promotion or a first start go on although the
     /// backups cannot be read.
     pub ignore_unreadable_backups: bool,
-    /// `--v2-deprecation`: any stage but `write-only` lets a conversion drop the keys of the v2 API.
+    /// `--v2-deprecation`: any value but `write-only` lets a conversion drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,
     /// `--replica-of`: the peer URLs of a replica's sources, best first.
@@ -109,7 +109,7 @@ pub struct Config {
     pub max_request_bytes: usize,
     /// `--memory-limit`.
     pub memory_limit: admission::MemoryLimit,
-    /// `--overload`.
+    /// `--overload`: whether the memory budget for requests is enforced, only reported, or off.
     pub overload: admission::Mode,
     /// `--priority-prefix`: long requests for keys with this prefix are served first.
     #[default = "/registry/leases/"]
@@ -123,8 +123,8 @@ pub struct Config {
     #[serde(skip)]
     #[default(Config::SPACE_INTERVAL)]
     pub space_interval: Duration,
-    /// The feature gate `WatchProgressBursts`: a progress request is followed by notifications for a short
-    /// time.
+    /// The feature gate `WatchProgressBursts`: after a client's progress request, its watch stream keeps
+    /// getting progress notifications for a short time.
     #[serde(skip)]
     #[default(true)]
     pub progress_bursts: bool,

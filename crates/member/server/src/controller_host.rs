@@ -144,6 +144,7 @@ impl LocalMember for Member {
         self.linearize().await
     }
 
+    /// Runs a controller's `work`. After a panic, returns the delay before its restart.
     async fn attempt(
         &self,
         controller: &'static str,
@@ -268,6 +269,8 @@ impl CorruptionHost for Member {
         Ok(hash)
     }
 
+    /// The name of the cluster's origin, as a header, so that only members with the same origin compare
+    /// hashes.
     fn first_state(&self) -> Option<HeaderValue> {
         self.identity.lock().origin_name()?.parse().ok()
     }
@@ -301,6 +304,8 @@ impl RepairHost for Member {
     }
 
     fn refuse_keys(&self, reason: Option<&str>) {
+        // Closes the gate because this member's data differ from the majority's, or opens it again without a
+        // reason.
         self.gate().set(crate::GateCause::Differs, reason.map(str::to_owned));
     }
 
@@ -318,6 +323,7 @@ impl IdentityHost for Member {
         &self.identity
     }
 
+    /// Whether this member keeps a connection to `id` as a member of its cluster.
     fn dials(&self, id: u64) -> bool {
         self.peers().status().iter().any(|peer| peer.id == id && peer.is_member)
     }
@@ -346,14 +352,17 @@ impl CompactionHost for Member {
         self.time_index().catch_up(backup::unix_time());
     }
 
+    /// Whether `cairn dev` simulates a full database.
     fn counts_as_full(&self) -> bool {
         self.config().switches.as_ref().is_some_and(|dev| dev.is_full.load(Ordering::Acquire))
     }
 
+    /// The reason why this member lacks the memory or the disk space for kept history, if it does.
     async fn shortage(&self) -> Option<&'static str> {
         background::with_files(self, kept_history::shortage).await
     }
 
+    /// Waits until a compaction to `revision` has removed its rows from the disk.
     async fn removed(&self, revision: i64) {
         defragment::compacted(self, revision).await;
     }

@@ -140,6 +140,7 @@ impl Controls {
         let member = &self.0;
         match member.raft().leader() {
             0 => return,
+            // A leader checks its quorum once per election timeout, so its clock is advanced by that much.
             own if own == member.id() => {
                 member.inbox().advance_clock(member.config().duties.election_ticks())
             }
@@ -177,11 +178,12 @@ impl Controls {
             while member.lessor().lock().is_expired(term, id, member.now()) {
                 tokio::time::sleep(POLL).await;
             }
-            let is_left = {
+            // Whether the lease still exists, although this member has stopped being the primary.
+            let is_orphaned = {
                 let lessor = member.lessor().lock();
                 lessor.primary_term() != Some(term) && lessor.contains(id)
             };
-            if is_left {
+            if is_orphaned {
                 // The leadership was lost, and the next leader does not know that the lease has expired, so
                 // it is revoked here. A rejection means that the lease is already gone.
                 let LeaseId(id) = id;
@@ -215,6 +217,8 @@ impl Controls {
 
     /// Compacts the history up to a revision.
     pub async fn compact(self, revision: i64) -> Proposed {
+        // With kept history or tenants, a client's compaction only raises its floor. The empty name stands
+        // for clients without a user.
         match self.0.cluster().tenancy.raise_floor("", revision) {
             Some(raise) => self.propose(raise).await,
             None => self.propose(CompactionRequest { revision, physical: false }).await,

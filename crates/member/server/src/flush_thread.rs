@@ -24,6 +24,7 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// half full, and two flushes fit below that mark. The threshold is randomized, so that the members of a
 /// quorum do not flush at the same entry.
 pub(crate) fn flush_bytes(write_buffer: usize, random: u64) -> usize {
+    // The result is between three quarters of `most` and `most`.
     let most = FLUSH_BYTES.min(write_buffer / 5);
     most - random as usize % (most / 4).max(1)
 }
@@ -32,6 +33,7 @@ pub(crate) fn flush_bytes(write_buffer: usize, random: u64) -> usize {
 pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Error> {
     let policy = FlushPolicy {
         max_age: MAX_AGE,
+        // The number of entries between two snapshot records in the WAL.
         entries_per_record: member.config().snapshot_count,
         catch_up_entries: member.config().duties.catchup_entries,
     };
@@ -44,6 +46,7 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), backend::Err
         }
         // `stop` is read again, because it may have been set during the wait.
         let stopping = stop.load(Ordering::Acquire);
+        // A received snapshot is stale once this member no longer needs to install it.
         for index in member.snapshots.remove_stale(member) {
             remove_incoming(member, index);
         }

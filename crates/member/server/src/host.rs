@@ -43,6 +43,7 @@ impl Host for Member {
         }
         let late = self.leadership.late_heartbeats(&messages, self.config().duties.heartbeat, || self.now());
         self.metrics().heartbeat_failures.inc_by(late);
+        // An append that the quorum does not need may be delayed, and is then sent together with later ones.
         self.peers().queue(messages, |id| raft.can_defer_append(id));
     }
 
@@ -54,6 +55,7 @@ impl Host for Member {
         self.peers().refused(from, why);
     }
 
+    /// Records on disk whether this member has lost acknowledged entries, and must catch up before it votes.
     fn recovery_changed(&self, recovery: Option<Recovery>) {
         controllers::leadership::lost_entries::record(&self.config().dir(), &self.leadership, recovery);
     }
@@ -66,6 +68,8 @@ impl Host for Member {
         self.config().duties.max_learners > 0
     }
 
+    /// Queries the members that may run etcd whether they have added `learner` at `entry`. etcd decides that
+    /// by its own flags, so the log alone does not show it.
     fn query_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
         let response = wait(undecided_learners::query(self, learner, entry)).flatten();
         undecided_learners::decide(self, learner, response)
@@ -113,6 +117,8 @@ impl Host for Member {
         failpoints::hit("applyAfterOpenSnapshot");
         // The snapshot may contain rows of a compaction that the leader had not finished.
         self.compaction.request();
+        // The times of the revisions in the snapshot are unknown, so sampling pauses until this member has
+        // caught up.
         self.time_index().fall_behind();
         self.time_index().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
@@ -180,6 +186,7 @@ impl Host for Member {
             peer_events::follow(self, before, &self.cluster());
         }
         op_counters::applied(metrics, applied);
+        // Cairn's own commands, such as a change of the fence, have no operation in etcd's list.
         if applied.op == Op::Unknown {
             replicas::follow_lineage(self);
         }
@@ -202,6 +209,7 @@ impl Host for Member {
     }
 
     fn log_synced(&self, synced: &Synced) {
+        // Leader placement prefers members with fast disks.
         self.leadership.placement.synced(synced.syncing);
         self.recent.syncs.record(self.now(), synced.syncing);
         self.vitals.synced(synced.writing + synced.syncing);
@@ -209,6 +217,7 @@ impl Host for Member {
         metrics.wal_bytes.add(synced.bytes as i64);
         metrics.wal_write.observe(synced.writing.as_secs_f64());
         metrics.wal_fsync.observe(synced.syncing.as_secs_f64());
+        // Set only if this write had a snapshot record: the time that its encoding has needed.
         if let Some(encoding) = synced.encoding_record {
             metrics.covered(encoding, synced.syncing);
         }
@@ -231,10 +240,12 @@ impl Host for Member {
         replicas.into_iter().chain(backups).min().map(raft::Index)
     }
 
+    /// The number of ticks for which the thread of a shard has been blocked.
     fn shard_stall(&self) -> u64 {
         self.threads().probe()
     }
 
+    /// A replica has no Raft to read the engine's inbox, so its follower forwards the inputs to the source.
     fn inputs_waiting(&self) {
         if let Some(follower) = &self.replication.follower {
             follower.take_inputs(self);

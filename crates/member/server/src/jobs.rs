@@ -83,7 +83,7 @@ pub struct JobStatus {
     /// Why the job is being skipped although it is due.
     pub skipped: Option<String>,
     /// When the job last began on a disk that seemed too small. A completed run clears it.
-    tried: Option<Duration>,
+    last_attempt: Option<Duration>,
 }
 
 /// The status of all jobs.
@@ -113,12 +113,12 @@ impl Jobs {
 
     /// Whether a job may begin although the disk seems too small. Counts that as an attempt.
     fn may_try(&self, job: Job, now: Duration) -> bool {
-        let tried = &mut self.0.lock()[job as usize].tried;
-        let may = tried.is_none_or(|tried| now >= tried + SHORT_DISK_BACKOFF);
-        if may {
-            *tried = Some(now);
+        let last_attempt = &mut self.0.lock()[job as usize].last_attempt;
+        let is_allowed = last_attempt.is_none_or(|last_attempt| now >= last_attempt + SHORT_DISK_BACKOFF);
+        if is_allowed {
+            *last_attempt = Some(now);
         }
-        may
+        is_allowed
     }
 
     /// The name and the status of each job.
@@ -205,9 +205,9 @@ mod tests {
         jobs.skip(Job::Drill, "no room");
         assert_eq!(
             changed(),
-            [("drill", JobStatus { runs: 0, skipped: Some("no room".into()), tried: None })]
+            [("drill", JobStatus { runs: 0, skipped: Some("no room".into()), last_attempt: None })]
         );
         jobs.completed(Job::Drill);
-        assert_eq!(changed(), [("drill", JobStatus { runs: 1, skipped: None, tried: None })]);
+        assert_eq!(changed(), [("drill", JobStatus { runs: 1, skipped: None, last_attempt: None })]);
     }
 }

@@ -28,7 +28,8 @@ pub struct JoinConfig {
     pub name: String,
     /// The peer URLs from `--join`. Those of the initial members come first.
     pub addresses: Vec<String>,
-    /// See [`Applicant::guessed`].
+    /// The addresses whose port is uncertain: `--join` gives none, and this machine does not use the default
+    /// port.
     pub guessed: Vec<String>,
     /// How many of the `addresses` belong to initial members, which bootstrap the cluster.
     pub initial_member_count: usize,
@@ -79,6 +80,8 @@ pub enum JoinError {
 /// Two initial members have the same address, or the system's random number generator has failed.
 pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Joined, JoinError> {
     let bootstrapping = &config.addresses[..config.initial_member_count];
+    // The names of the other initial members are not known yet. IDs depend only on URLs and the token, so the
+    // URLs serve as names.
     let by_address = bootstrapping.iter().map(|url| (url.clone(), vec![url.clone()])).collect();
     let ids: Vec<u64> = initial_members(&by_address, &config.token)?.into_keys().collect();
     let applicant = respond_to_probes(config, listeners)?;
@@ -108,6 +111,7 @@ pub fn respond_to_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Resul
         name: config.name.clone(),
         addresses: config.addresses.clone(),
         guessed: config.guessed.clone(),
+        // The number of initial members.
         founders: config.initial_member_count,
         token: config.token.clone(),
         restore_if_empty: config.restores_from.is_some(),

@@ -28,6 +28,21 @@
 //! - The *time index* maps times to revisions. *Kept history* is history that clients have compacted, but
 //!   that `--keep-history` retains.
 //! - A *problem* is a named condition that `cairn status` reports, with the operator's next step.
+//! - A member's *phases* are flags that are set once: `identified` (no competing cluster was found),
+//!   `checked` (the initial corruption check has passed), `published` (its name and URLs are in the member
+//!   list, so it has reached its cluster), `stopping` and `removed`.
+//! - The *gate* refuses requests for keys while it is *closed*, because the data here must not be served.
+//! - A background thread *gives way* while it holds the guard from `give_way()` or `Pace::enter()`: it pauses
+//!   regularly, so that clients get the disk and the CPU first.
+//! - A replica's `follower` is its state as a replica, and its `upstream` is its connection to its sources. A
+//!   replica is *current* while it lags by less than `--replica-max-lag`. The *feed* holds a process's
+//!   recently applied entries for its replicas. A cluster is *superseded* after a handover.
+//! - The *origin* of a cluster is the state with which it began: empty, restored or promoted.
+//! - A *tenant* is a key prefix with its own quota. A client's *floor* is the revision up to which history
+//!   counts as compacted for it. A cluster's `tenancy` holds the tenants, the floors and the period of kept
+//!   history.
+//! - A *scrub* reads the database and the WAL in the background to find corruption.
+//! - `planted::is("…")` is true only in a test build that enables this deliberate bug.
 //!
 //! # Modules
 //!

@@ -50,11 +50,13 @@ pub struct Member {
     time_index: TimeIndex,
     /// The file in which the time index is saved for the next start.
     pub(crate) time_index_file: Mutex<Option<TimeIndexFile>>,
+    /// The cluster's origin and the directory IDs, by which peers detect an emptied disk or a second cluster.
     pub(crate) identity: SharedIdentity,
     /// The state of the scheduled backups. Only the leader writes them.
     pub scheduled_backups: ScheduledBackups,
     /// The connections to other members. They are set before Raft runs.
     peers: OnceLock<Peers>,
+    /// The state of the requests with which machines join by `--join`.
     pub(crate) joins: Joins,
     /// What this member knows about leaders, and about its own fitness to lead.
     pub leadership: LeaderState,
@@ -135,7 +137,7 @@ impl Member {
         self.this.upgrade()
     }
 
-    /// Whether the probes of a connected member are lost or slow.
+    /// Whether this member's probes of the connected member `id` are lost or slow.
     pub fn has_bad_link(&self, id: u64) -> bool {
         self.peers().quality(id) <= peer::Quality::Unsteady && self.peers().dial_failure(id).is_none()
     }
@@ -305,6 +307,7 @@ impl Member {
     /// Whether the cluster was restored, and no key has changed since.
     pub fn is_unchanged_since_restore(&self) -> bool {
         let backup::Origin { state, revision, .. } = self.identity.lock().origin().clone();
+        // Only a restored or promoted cluster has an origin `state`, and a promoted one has a `succession`.
         state.is_some()
             && self.cluster().lineage.succession.is_none()
             && revision == self.store().current_revision()
@@ -337,12 +340,15 @@ impl Member {
         self.phases.identified.wait().await;
         self.phases.checked.wait().await;
         let limit = self.config.ready_timeout;
+        // Whether this member is not a voter yet, and expects its automatic promotion.
         let expects_vote = || {
             let is_voter = self.cluster().members.get(&self.id()).is_some_and(|own| !own.is_learner);
             self.config.duties.auto_promote && !self.replication.is_replica() && !is_voter
         };
         let mut wait = limit;
         while tokio::time::timeout(wait, self.published()).await.is_err() {
+            // The timeout does not apply to such a learner, or to a member that may belong to a second
+            // cluster.
             if !expects_vote() && self.identity.conflict().is_none() {
                 let serves = match self.replication.is_replica() {
                     true => "the data that this replica has",

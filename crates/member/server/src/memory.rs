@@ -69,6 +69,7 @@ pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
 /// The memory of this process that no file backs, in bytes.
 pub fn anonymous_bytes() -> Option<usize> {
     let pages = read(Path::new("/proc/self/statm"))?;
+    // The second and third fields are the resident pages, and those of them that files back.
     let mut pages = pages.split(' ').skip(1).map(|pages| pages.parse::<usize>().ok());
     let resident = pages.next()??;
     let of_files = pages.next()??;
@@ -96,6 +97,7 @@ impl Memory {
     /// without a limit, or if the system does not report the memory of a process.
     pub fn spare(&self) -> Option<usize> {
         self.limit()?;
+        // The budget's mark is the memory use above which memory counts as short.
         Some(self.budget.mark().saturating_sub(anonymous_bytes()?))
     }
 
@@ -137,6 +139,8 @@ impl Memory {
             self.budget.measured(self.limit(), used);
             let is_ample = self.budget.mark().saturating_sub(used.unwrap_or(0)) >= AMPLE_HEADROOM;
             let interval = if self.budget.is_short() { SHORT_INTERVAL } else { CHECK_INTERVAL };
+            // Completes when the last measurement is outdated: shortly after the budget requests a new one,
+            // or regularly while requests wait for memory.
             let stale = async {
                 if !self.budget.is_contended() {
                     self.budget.stale().await;
@@ -149,9 +153,11 @@ impl Memory {
 
     /// Follows changes of the cgroup's limit, and logs one line for the refusals of each interval.
     async fn follow_limit(&self, clock: &impl clock::Clock) {
+        // The totals of refused requests and of stalled readers at the last log line.
         let mut logged = (0, 0);
         loop {
             controllers::sleep_until_aligned_tick(clock, CHECK_INTERVAL).await;
+            // Ages the list of refused clients by one interval.
             self.budget.refusals().tick(REFUSALS_KEPT);
             let limit = self.setting.bytes(read);
             if limit != self.limit() {

@@ -290,8 +290,8 @@ impl Metrics {
         }
     }
 
-    /// Records the times to encode and to sync a snapshot record in the WAL. At this point etcd writes a
-    /// snapshot file, whose metrics these are.
+    /// Records the times to encode and to sync a snapshot record in the WAL. Where Cairn writes such a
+    /// record, etcd writes a snapshot file, so the times go to etcd's metrics for that file.
     pub(crate) fn covered(&self, encoding: Duration, syncing: Duration) {
         self.snap_encoding.observe(encoding.as_secs_f64());
         self.snap_fsync.observe(syncing.as_secs_f64());

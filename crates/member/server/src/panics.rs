@@ -1,5 +1,5 @@
-//! Catches panics in [optional controllers](controllers::optional), so that they do not stop the member, and
-//! reports them.
+//! Catches panics in [optional controllers](controllers::optional), without which a member can still serve,
+//! so that they do not stop the member, and reports them.
 //!
 //! Such a controller may happen to run Raft or apply entries. A panic in that code stops the member even if
 //! it is caught here (`engine/drive.rs`).
@@ -17,7 +17,8 @@ use tokio::time::Instant;
 /// The delays before a controller is restarted.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// For how long a panic is reported, and lengthens the delay after the next panic.
+/// For how long a panic is reported. If the controller panics again within this time, its restart delay
+/// grows.
 const REMEMBERED: Duration = Duration::from_secs(900);
 
 /// The last panic of each controller.
@@ -38,6 +39,7 @@ impl Panics {
         work: impl Future<Output = T>,
     ) -> Result<T, Duration> {
         let work = async {
+            // Panics if a test requests that.
             crate::test_settings::failpoint(controller);
             work.await
         };

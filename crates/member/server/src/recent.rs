@@ -43,6 +43,7 @@ impl Recent {
     pub fn sync_p99(&self, now: Duration) -> Duration {
         let mut syncs = self.syncs.within(SYNC_WINDOW, now);
         syncs.sort_unstable();
+        // Skips the slowest hundredth.
         syncs.iter().rev().nth(syncs.len() / 100).copied().unwrap_or_default()
     }
 
@@ -54,6 +55,8 @@ impl Recent {
         let since = syncs.iter().rev().take_while(|(at, _)| *at > began);
         let mut longest = [Duration::ZERO; 2];
         for &(at, took) in since.filter(|(at, _)| *at <= ended) {
+            // `at` is the end of a sync. Only its part after `began` counts, and it replaces the shorter of
+            // the two.
             longest[0] = longest[0].max(took.min(at - began));
             longest.sort_unstable();
         }

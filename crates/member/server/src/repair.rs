@@ -49,8 +49,11 @@ impl RepairFiles for Config {
         static TRIED: Mutex<Option<(u64, bool)>> = Mutex::new(None);
         let mut tried = TRIED.lock();
         // Tries the first step of `set_aside`, which is undone when `trial` is dropped.
+        // `stage` creates the temporary directory that would replace the `member` directory.
         let trial = self.dir().stage(Replacement::Repair("trial".to_owned())).map_err(io::Error::from)?;
         let Some(free) = platform::free_bytes(&self.data_dir) else { return Ok(()) };
+        // `store` is the space that a new copy of the database needs. If the damaged file does not reveal
+        // that, its size is used.
         let path = self.backend_path();
         let store =
             Footprint::read(&path).map_or_else(|| size(&path), |data| data.copy_bytes(compresses(self)));
@@ -84,6 +87,8 @@ impl RepairFiles for Config {
         let why = replacement(repair);
         dir.recover()?;
         dir.create()?;
+        // `Kept` has the paths to which the old files are moved. An interrupted earlier attempt may have
+        // moved them already.
         let Kept { member, wal } = match dir.kept(&why) {
             kept if dir.file_system().kind(&kept.member).is_ok() => kept,
             _ => dir.lock().and_then(|_lock| dir.stage(why)?.commit())?,
@@ -110,6 +115,7 @@ fn write_sample(from: &Path, to: &Path, mut bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Identifies the replacement of the `member` directory for this repair, which is named after its start time.
 fn replacement(repair: &LastRepair) -> Replacement {
     Replacement::Repair(crate::bootstrap::file_time(repair.since))
 }
@@ -145,6 +151,7 @@ pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     let peers = PeerClient::of(config);
     if config.duties.auto_repair
         && !config.duties.has_force_flag()
+        // A member ID of 0 means that the record is lost.
         && config.read_record().member == 0
         && let Err(error) = recover_record(config, &peers)
     {

@@ -72,7 +72,7 @@ pub struct Replication {
     /// Set when this process stops, so that its replicas switch to other sources.
     leaving: Latch,
     /// Locks, chosen by a replica's ID, under which the overlapping responses to one replica are encoded one
-    /// at a time. Each further thread that encodes would keep about 10 MiB.
+    /// at a time. Encoding them in parallel would use more threads, each of which keeps about 10 MiB.
     encoding: [tokio::sync::Mutex<()>; 16],
     /// Set when the client ports must close, so that clients switch to other endpoints.
     closing: Latch,
@@ -228,6 +228,7 @@ pub(crate) fn follow_lineage(member: &Member) {
     if let Some(follower) = &member.replication.follower {
         follower.incarnation.send_replace(successor.is_none().then(|| member.cluster().lineage.incarnation));
     }
+    // Updates the time of the handover, and finds whether the handover has just become known or was undone.
     let has_changed = {
         let since = &mut *member.replication.handed_over.lock();
         let before = *since;
@@ -262,6 +263,7 @@ pub(crate) fn follow_lineage(member: &Member) {
 pub(crate) fn gate_abandoned_keys(member: &Member) {
     // This is read before the fence, because it becomes None once the fence is raised. In the other order,
     // both could be missed.
+    // It is the standby that has replaced this cluster, for as long as the fence for that is not raised yet.
     let unfenced = member.identity.replaced_by();
     let fence = member.cluster().lineage.fence.clone().filter(|fence| fence.is_failover);
     let standby = fence.map(|fence| fence.name).or(unfenced);
@@ -270,6 +272,7 @@ pub(crate) fn gate_abandoned_keys(member: &Member) {
     let refusal = member.replication.upstream().and_then(Upstream::abandonment);
     let reason =
         failover.or(refusal.map(|refusal| format!("this replica's history is abandoned: {refusal}")));
+    // `set` returns whether the gate has changed, so the warning is logged only once.
     if member.gate().set(crate::GateCause::Abandoned, reason.clone())
         && let Some(reason) = reason
     {

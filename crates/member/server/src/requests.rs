@@ -109,6 +109,7 @@ impl Consensus for Member {
         wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
+        // `cairn dev` imitates a crash by refusing all proposals.
         if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
             return Err(Error::Stopped);
         }
@@ -239,6 +240,8 @@ impl ServiceHost for Member {
         hash: Option<String>,
         on_wrong: impl FnOnce() + Send + 'static,
     ) -> Result<bool, Error> {
+        // The highest bcrypt cost of any user. Each check lasts that long, so that its duration reveals
+        // nothing.
         let cost = |store: &auth::Store| {
             store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
         };
@@ -260,12 +263,14 @@ impl ServiceHost for Member {
                 if !matches!(outcome, Err(Error::TooManyRequests)) {
                     metrics.responded(op, outcome.is_ok(), took);
                 }
+                // The steps of a slow proposal are logged.
                 if took > slow::TRACED {
                     let applied = outcome.as_ref().ok();
                     let reply = applied.and_then(|(outcome, _)| outcome.as_ref().ok());
                     slow::proposed(entry, began, took, applied.and_then(|(_, applying)| *applying), reply);
                 }
             }
+            // A range has selected its keys in the index.
             RequestEvent::Selected { is_ok, took } => {
                 metrics.ranges.inc();
                 metrics.ranged(is_ok, took);
@@ -277,6 +282,8 @@ impl ServiceHost for Member {
             RequestEvent::ReadTxn { request, steps, outcome } => {
                 // As in etcd, the duration excludes the read round.
                 metrics.responded_read_only(outcome.is_ok(), steps.read - steps.agreed);
+                // The outline is the response without its key-value records, which are not needed for
+                // counting.
                 if let Ok(Body::Txn(response)) = outcome.map(Body::outline) {
                     metrics.count_read_only(response);
                 }

@@ -19,15 +19,17 @@ const RETRY: Duration = Duration::from_secs(600);
 
 /// The file of the time index, which is open for appending.
 pub(crate) struct TimeIndexFile {
+    /// Tracks which samples the file has, and encodes the next write.
     journal: Journal,
     /// None until the file has been rewritten, after the start or after a failed write.
     file: Option<File>,
 }
 
 impl TimeIndexFile {
-    /// Writes what the file lacks; see [`Journal::next_write`].
-    fn update(&mut self, member: &Member, now: Duration, running: i64) {
-        let write = self.journal.next_write(member.time_index(), now, running);
+    /// Writes the samples that the file lacks. `now` is the member's clock, and `current_second` is the
+    /// current Unix time, whose second is not complete yet.
+    fn update(&mut self, member: &Member, now: Duration, current_second: i64) {
+        let write = self.journal.next_write(member.time_index(), now, current_second);
         if let Err(error) = self.write(member, write) {
             tracing::warn!(
                 %error,
@@ -56,6 +58,8 @@ impl TimeIndexFile {
 /// Loads the samples that were saved before the restart. Call it before any entry is applied. `last` is the
 /// index of the last entry in the log.
 pub(crate) fn resume(member: &Member, last: u64) {
+    // Sampling pauses until the member has caught up, because it first applies entries that were written long
+    // ago.
     member.time_index().fall_behind();
     let dir = member.config().dir();
     let journal = Journal::new(member.cluster_id(), member.id());
@@ -71,22 +75,22 @@ pub(crate) fn resume(member: &Member, last: u64) {
 /// Fills the gaps in this member's time index with samples from a peer.
 pub(crate) fn inherit(member: &Member, shared: &[u8]) {
     if member.time_index().inherit(shared)
-        && let Some(open) = &mut *member.time_index_file.lock()
+        && let Some(index_file) = &mut *member.time_index_file.lock()
     {
-        open.journal.rewrite_from(Duration::ZERO);
-        open.update(member, member.now(), unix_time());
+        index_file.journal.rewrite_from(Duration::ZERO);
+        index_file.update(member, member.now(), unix_time());
     }
 }
 
 /// Whether the file lacks samples. Returns false instead of waiting if another thread is writing the file.
 fn is_outdated(member: &Member) -> bool {
-    let Some(open) = member.time_index_file.try_lock() else { return false };
-    open.as_ref().is_some_and(|open| open.journal.is_due(member.time_index(), member.now()))
+    let Some(index_file) = member.time_index_file.try_lock() else { return false };
+    index_file.as_ref().is_some_and(|index_file| index_file.journal.is_due(member.time_index(), member.now()))
 }
 
 fn save(member: &Member) {
-    if let Some(open) = &mut *member.time_index_file.lock() {
-        open.update(member, member.now(), unix_time());
+    if let Some(index_file) = &mut *member.time_index_file.lock() {
+        index_file.update(member, member.now(), unix_time());
     }
 }
 
@@ -125,8 +129,8 @@ pub fn revision_at(member: &Member, time: i64) -> Result<Found, UnknownTime> {
     member.time_index().at(time).map_err(|(until, since)| UnknownTime { time, until, since })
 }
 
-/// Takes a sample at each tick of the clock thread. On the leader, it also confirms the times up to which the
-/// index is complete.
+/// Takes a sample at each tick of the clock thread. On the leader, it also *confirms* a time: it records that
+/// this member has applied all that was committed before then. Sampling stops without regular confirmations.
 #[derive(Default)]
 pub(crate) struct Ticker {
     /// A time and the commit index at that time. The time is confirmed once this member has applied that
@@ -146,6 +150,7 @@ impl Ticker {
         // time of its pause.
         time_index.sample(now);
         if raft.is_alone() {
+            // The only voter cannot lag, so its confirmation has no time limit.
             time_index.confirm(None);
         } else if raft.is_leader() {
             let (time, committed) = *self.awaited.get_or_insert((now, raft.committed()));
@@ -162,8 +167,9 @@ impl Ticker {
 /// Writes the last samples when the member stops.
 pub(crate) fn finish(member: &Member) {
     member.time_index().close(unix_time());
-    if let Some(mut open) = member.time_index_file.lock().take() {
-        open.update(member, Duration::MAX, i64::MAX);
+    if let Some(mut index_file) = member.time_index_file.lock().take() {
+        // The maximal times make all remaining samples due.
+        index_file.update(member, Duration::MAX, i64::MAX);
     }
 }
 

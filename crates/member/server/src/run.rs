@@ -104,7 +104,10 @@ impl Server {
         failures: mpsc::UnboundedSender<ThreadFailure>,
     ) -> Result<Self, StartError> {
         let quota = apply::Quota::from_flag(config.quota_bytes);
+        // The settings that a replica would use after its promotion. `for_replica` removes them from
+        // `config`.
         let as_member = (quota, replicas::promotion::settings(&config), config.backup.clone());
+        // `following` has what a replica remembers from earlier runs.
         let (promotion, following) = match role {
             Role::Member(promotion) => (promotion, None),
             Role::Replica { learned, was_member } => (None, Some((learned, was_member))),
@@ -153,6 +156,7 @@ impl Server {
         let replication = Replication::new(follower, promotion, wal.reader());
         let member =
             Arc::new_cyclic(|this| Member::new(config, engine, replication, identity, Weak::clone(this)));
+        // From now on, the disk blocks that are reserved for root do not count as free space.
         platform::spare_root_blocks();
         replicas::follow_lineage(&member);
         shared_secret::resume(&member);
@@ -162,6 +166,7 @@ impl Server {
         let peers = peers.map_err(|error| StartError::Io("peers".into(), error))?;
         member.set_peers(peers);
         if is_replica {
+            // A replica always requires its peers to prove the cluster secret.
             member.config().duties.secret.demand();
             // A replica needs no identity check of its own, because its sources check its identity.
             member.phases.identified.set();
@@ -169,6 +174,7 @@ impl Server {
         } else {
             controllers::resume(&*member, is_new);
         }
+        // After a forced start, this member is the only one.
         if !forced && !is_replica {
             peer_events::connect(&member, &member.cluster(), &remotes);
         }
@@ -205,6 +211,7 @@ impl Server {
         let host = shared();
         server.apply = Some(server.spawn("apply", move || engine::run_apply_thread(&*host)));
         if let Some(backups) = member.config().backup.clone() {
+            // The WAL keeps up to this many bytes of entries that the backups still need.
             wal.keep(backups.log_bytes);
             let host = shared();
             let reader = wal.reader();
@@ -258,6 +265,7 @@ impl Server {
     pub fn serve(&mut self, serve: impl Fn(usize) -> Serving + Send + Sync + 'static) -> std::io::Result<()> {
         let member = Arc::clone(&self.member);
         let failures = self.failures.clone();
+        // Tests can make connections move between the threads constantly.
         if crate::test_settings::shuffles() {
             member.threads().shuffle();
         }
@@ -317,6 +325,7 @@ impl Server {
         join(self.apply.take());
         self.stop_compacting.store(true, Ordering::Release);
         member.compaction.request();
+        // Dropping the sender stops the scrub thread.
         let scrub = self.scrub.take().map(|(_stop, thread)| thread);
         join(scrub);
         join(self.compactor.take());

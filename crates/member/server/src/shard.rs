@@ -37,6 +37,7 @@ type Confirmed = Result<(), Error>;
 pub(crate) struct Shard {
     member: Arc<Member>,
     pipeline: engine::Shard<TaskWaiter<ProposalResult>, TaskWaiter<Confirmed>>,
+    /// The user of each watch stream, and the progress of rechecking their permissions.
     watch_rights: RefCell<WatchRights>,
     /// [`crate::is_superseded`] at the last sweep. If it is set, watch streams close, so that their clients
     /// switch to the new cluster.
@@ -85,7 +86,9 @@ impl Shard {
         // been served. That begins the shard's next *turn*, in which it continues with work that it has
         // deferred.
         let mut turn = FuturesUnordered::new();
+        // The timer of the next *burst*: the progress notifications that follow a client's progress request.
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        // The timer of the next read round, and the time for which it is set.
         let mut round = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut round_at = None;
         std::future::poll_fn(|context| {
@@ -98,8 +101,10 @@ impl Shard {
                 let late = Duration::from_nanos((shard.member.now().as_nanos() % SWEEP.as_nanos()) as u64);
                 sweep.set(tokio::time::sleep(SWEEP - late));
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
+                // If users or roles have changed, this starts a recheck of all watchers' permissions.
                 shard.watch_rights.borrow_mut().begin_round(shard.member.auth());
                 shard.is_superseded.set(crate::is_superseded(&shard.member));
+                // The streams are woken so that they close; see `poll_stream`.
                 if shard.is_superseded.get() || shard.member.gate().is_closed() {
                     shard.pipeline.wake_all_streams();
                 }
@@ -108,14 +113,15 @@ impl Shard {
                 shard.pipeline.begin_turn();
                 shard.end_revoked_watches();
             }
-            let is_due = shard.pipeline.poll(&*shard.member, &mut mail, context.waker());
+            // True if the shard has deferred work to its next turn.
+            let has_deferred_work = shard.pipeline.poll(&*shard.member, &mut mail, context.waker());
             while let Some(pause) = shard.pipeline.send_bursts(&*shard.member) {
                 burst.set(tokio::time::sleep(pause));
                 if burst.as_mut().poll(context).is_pending() {
                     break;
                 }
             }
-            if let Some(at) = shard.pipeline.next_round().filter(|_| !is_due) {
+            if let Some(at) = shard.pipeline.next_round().filter(|_| !has_deferred_work) {
                 if round_at.replace(at) != Some(at) {
                     round.set(tokio::time::sleep(at.saturating_sub(shard.member.now())));
                 }
@@ -124,7 +130,7 @@ impl Shard {
                     context.waker().wake_by_ref();
                 }
             }
-            if (is_due || shard.watch_rights.borrow().has_more()) && turn.is_empty() {
+            if (has_deferred_work || shard.watch_rights.borrow().has_more()) && turn.is_empty() {
                 turn.push(tokio::task::yield_now());
                 let _: Poll<Option<()>> = turn.poll_next_unpin(context);
             }
@@ -158,6 +164,7 @@ impl Shard {
 
     /// Returns the next frame of a stream, or wakes `context` when there is one.
     pub(crate) fn poll_stream(&self, stream: StreamId, context: &mut Context<'_>) -> Poll<Option<Frame>> {
+        // The cached flag is tested first, because `is_superseded` needs a lock.
         if self.member.gate().is_closed() || self.is_superseded.get() && crate::is_superseded(&self.member) {
             return Poll::Ready(None);
         }
@@ -179,6 +186,7 @@ impl Shard {
         let auth = self.member.auth();
         let mut rights = self.watch_rights.borrow_mut();
         let revision = || self.member.store().current_revision();
+        // The rights are settled if no recheck is pending.
         rights.is_settled(auth) || self.hub(|hub| rights.may_send(auth, hub, stream, revision(), waker))
     }
 

@@ -32,6 +32,7 @@ fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[St
     }
     let end = SystemTime::now();
     tracing::info!(
+        // A random number of 31 bits, as in etcd.
         trace_id = crate::run::random() >> 33,
         operation,
         detail = format!("{{{fields}}}"),
@@ -130,6 +131,7 @@ pub const READ_STEPS: [&str; 3] = [
 ];
 
 fn trace_read(operation: &str, detail: &[(&str, String)], steps: ReadSteps) {
+    // `steps` has the time at which each step has ended.
     let [agreed, permitted, read] = READ_STEPS;
     let times = [
         (agreed, steps.agreed - steps.began),
@@ -206,6 +208,8 @@ pub(crate) fn read_txn(
 
 /// The number of records of each range in a read-only transaction.
 fn record_counts(body: &Body) -> Vec<usize> {
+    // The outline of a long response has no records. Those are in `long.lists`, each with the position of its
+    // operation.
     let Body::Txn(txn) = body.outline() else { return Vec::new() };
     let ranges = txn.responses.iter().filter_map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Some(range.kvs.len()),

@@ -57,6 +57,7 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let dir = member.config().snapshot_dir();
     remove(member.backend().pace(), &incoming_path(&dir, index));
     let _ = fs::remove_file(dir.join(snapshot::members_file_name(index)));
+    // Also removes the converted database that may be kept for this snapshot.
     let _ = member.backend().remove_kept(Some(index.0));
 }
 

@@ -121,6 +121,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             return Err(mismatch::denied(&config.dir(), &denied));
         }
         let replica = || state.role.replica.clone().expect("only a replica takes this step");
+        // The ID of the removed member whose data are in the directory.
         let predecessor = || found.predecessor.expect("only a removed member takes this step");
         launcher.begin(step);
         if matches!(step, Step::Bootstrap | Step::Join | Step::Resume | Step::Follow) {
@@ -128,6 +129,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             // are ignored, because opening the member reports a failing disk.
             let dir = config.dir();
             let _ = dir.update(|state| state.operations.held_restore = None);
+            // Records that the member was created in the directory that its settings name.
             if is_first_start && config.directory_warning.is_none() {
                 let _ = dir
                     .create()
@@ -135,6 +137,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             }
         }
         if matches!(step, Step::Bootstrap | Step::Join) && config.dir().create().is_ok() {
+            // Records that this deployment, which the rejoin token identifies, has become a member.
             removed::record_membership(&config.dir(), &config.duties.rejoin_token);
         }
         match step {
@@ -253,6 +256,7 @@ fn unreadable_backups(error: &str) -> String {
     )
 }
 
+/// Duplicates the listeners, so that a step can accept connections on them without closing them afterwards.
 fn share(ports: &[tls::Listener]) -> Vec<tls::Listener> {
     ports.iter().filter_map(|port| port.share().ok()?).collect()
 }
@@ -268,6 +272,7 @@ pub async fn responding<T>(ports: &[tls::Listener], step: impl Future<Output = T
     step.await
 }
 
+/// Moves the data of the removed member `id` aside.
 fn set_aside(dir: &DataDir, id: u64) -> Result<(), datadir::Error> {
     let _lock = dir.lock()?;
     let kept = dir.stage(Replacement::Removal(id))?.commit()?;
@@ -300,6 +305,7 @@ pub fn repair_after(config: &Config, error: &StartError) -> bool {
 fn as_member(config: &mut Config, state: &MemberState) -> Role {
     let identity = &state.identity;
     if let Some(password) = &mut config.root_password {
+        // Only a restore sets `log_id`.
         password.created_cluster = identity.began_empty || identity.log_id.is_some();
     }
     let promotion = match state.role.replica.as_ref().map(|record| &record.stage) {
@@ -332,6 +338,7 @@ fn flags(config: &Config) -> Flags<'_> {
         restore_if_empty: config.restore_if_empty,
         has_backup_url: config.backup.is_some(),
         allow_empty_start: config.allow_empty_start,
+        // Whether this machine is not the first one in `--join`.
         is_after_first: config
             .duties
             .join
@@ -357,6 +364,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
         mismatch::check_is_ours(&dir)?;
     }
     let replica = state.role.replica.as_ref();
+    // A value of `--replica-of` that is outdated, because this replica has become a member.
     let former_sources = match replica.map(|record| &record.stage) {
         Some(Stage::Promoted { sources, .. }) => sources.clone(),
         _ => state.role.former_sources.clone(),
@@ -369,6 +377,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
         was_member: replica.is_some_and(|record| record.was_member),
         has_handed_over: state.role.handed_over.is_some(),
         was_forced: state.operations.forced_at.is_some(),
+        // A forced start has left the revision still to be raised.
         must_raise: state.operations.raise.is_some(),
         is_repairing: controllers::repair::rejoin::is_repairing(config, &config.duties),
         predecessor: removed::predecessor(&state, &config.duties.rejoin_token),

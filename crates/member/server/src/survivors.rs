@@ -27,6 +27,7 @@ const LATER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A timeline of the backups, a member or a replica that has responded.
 pub(crate) struct Found<'a> {
+    /// How far the survivor's log and revision go.
     reach: Reach,
     /// The survivor's name, worded as the subject of a sentence.
     name: String,
@@ -36,6 +37,7 @@ pub(crate) struct Found<'a> {
     has_leader: bool,
 }
 
+/// Where a survivor's entries can be read.
 enum Log<'a> {
     Saved(Box<SavedLog>),
     AtPeer(PeerClient<'a>, String),
@@ -55,7 +57,7 @@ pub(crate) struct Search<'a> {
 
 impl<'a> Search<'a> {
     /// Returns the `timelines` of the backups, and the processes of this incarnation at `urls`. All URLs are
-    /// queried concurrently.
+    /// queried concurrently. `tail` is the end of this process's own log.
     pub(crate) async fn run(
         self,
         tail: &Tail,
@@ -82,14 +84,14 @@ impl<'a> Search<'a> {
     ) -> Vec<Found<'a>> {
         let network = PeerClient::of(self.config);
         let query = async |url: &String| {
-            let round = async {
+            let quorum_check = async {
                 // With `--force-new-cluster-drop-writes` a leader does not matter, because the operator has
                 // already decided.
                 !self.config.duties.force_new_cluster_drop_writes
                     && members::has_quorum(&network, url, FIRST_TIMEOUT).await
             };
             let is_counted = |search: Self, _, cluster_id, _| cluster_id == search.cluster_id;
-            let (found, has_leader) = tokio::join!(self.query(tail, url, is_counted), round);
+            let (found, has_leader) = tokio::join!(self.query(tail, url, is_counted), quorum_check);
             found.map(|found| if has_leader { found.with_leader() } else { found })
         };
         let standbys = standbys - members;
@@ -100,13 +102,13 @@ impl<'a> Search<'a> {
     }
 
     /// Queries the process at `url`. A process that does not send its log, for example without a common
-    /// credential, still reveals its revision or its index. `counts` decides from the process's ID, cluster
-    /// ID and incarnation whether it is a survivor.
+    /// credential, still reveals its revision or its index. `is_survivor` decides from the process's ID,
+    /// cluster ID and incarnation whether it is a survivor.
     async fn query(
         self,
         tail: &Tail,
         url: &str,
-        counts: fn(Self, u64, u64, u64) -> bool,
+        is_survivor: fn(Self, u64, u64, u64) -> bool,
     ) -> Option<Found<'a>> {
         let network = PeerClient::of(self.config);
         let (log, member, greeting) = tokio::join!(
@@ -126,7 +128,7 @@ impl<'a> Search<'a> {
                     "" => (format!("member {}", log.name), force),
                     url => (format!("replica {}", log.name), promote(url)),
                 };
-                counts(self, log.id, log.cluster_id, log.incarnation).then(|| Found {
+                is_survivor(self, log.id, log.cluster_id, log.incarnation).then(|| Found {
                     reach: Reach { last, committed, revision: log.revision, is_current: true },
                     name,
                     advice,
@@ -138,11 +140,13 @@ impl<'a> Search<'a> {
                 let origin = self.config.dir().state().ok()?.identity.origin;
                 let cluster_id = member.cluster_info.cluster_id;
                 let revision = match member.status {
+                    // A member with another origin belongs to a different restore of the cluster.
                     Some(_) if member.origin.state != origin.state => return None,
-                    Some(status) if !counts(self, status.id, cluster_id, self.incarnation) => {
+                    Some(status) if !is_survivor(self, status.id, cluster_id, self.incarnation) => {
                         return None;
                     }
                     Some(status) => status.revision,
+                    // Only Cairn reports a status, so this member runs etcd.
                     None => hashes::revision_of_etcd(&network, url, self.cluster_id, LATER_TIMEOUT).await?,
                 };
                 (cluster_id == self.cluster_id).then(|| Found {
@@ -153,6 +157,7 @@ impl<'a> Search<'a> {
                     has_leader: false,
                 })
             }
+            // The process is no member. A replica still reveals its identity in response to an empty request.
             (Err(why), None) => {
                 let source = greeting.ok()?.source;
                 self.is_peer(source.id, source.cluster_id, source.incarnation).then(|| Found {
@@ -238,6 +243,7 @@ impl Survivor for Found<'_> {
 /// The message for newer writes that have survived, but cannot be appended to this process's log. `flag` is
 /// the flag that drops them.
 pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Option<String> {
+    // `ahead` is the most advanced survivor whose writes were not copied, with the reason.
     let (at, why) = compared.ahead.as_ref()?;
     let Found { name, advice, .. } = &found[*at];
     Some(format!(

@@ -73,12 +73,14 @@ pub fn measure_vitals(member: &Member) -> Activity {
     let next = Measurements { counted_of_running: running.unwrap_or_default(), ..Measurements::default() };
     let taken = std::mem::replace(&mut *measurements, next);
     drop(measurements);
+    // The part of the unfinished write that no earlier measurement has counted.
     let hanging = running.unwrap_or_default().saturating_sub(taken.counted_of_running);
 
     let mut cpu_use = Duration::ZERO;
     let mut cpu_wait = taken.overslept;
     for thread in member.vitals.threads.lock().get_or_insert_with(ThreadTimes::of_main_threads) {
         let [ran, waited] = thread.take().unwrap_or_default();
+        // The busiest thread counts, not the sum, because one saturated thread delays all requests.
         cpu_use = cpu_use.max(ran);
         cpu_wait = cpu_wait.max(waited);
     }

@@ -10,9 +10,11 @@ use crate::member::Member;
 pub fn waits(member: &Member) -> Vec<Problem> {
     let mut waits = controllers::waits::current(member);
     let cluster = member.cluster();
+    // The members that have not registered at the leader's backup location, and so seem to use another one.
     let unregistered = member.scheduled_backups.status().unregistered;
     for other in cluster.members.values().filter(|other| member.peers().active_since(other.id).is_some()) {
         let apply::Member { id, name, peer_urls, .. } = other;
+        // The member is connected, but new connections to it fail.
         if let Some(error) = member.peers().dial_failure(*id) {
             waits.push(format!(
                 "Member {name} does not respond at its new peer URL {} ({error}); only connections to its \

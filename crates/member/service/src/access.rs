@@ -33,6 +33,7 @@ pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Erro
 
 /// Checks that a call may start. A transport calls this before it reads the first request.
 pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
+    // The gate refuses requests for keys while this process's data is known to be corrupt or abandoned.
     host.service().gate.check(call.method)?;
     if needs_current_users(host, call.method) {
         Box::pin(crate::consensus::catch_up(host)).await?;
@@ -57,6 +58,7 @@ pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
 /// reads after their own read round.
 fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     match method.requirement() {
+        // These methods are declared to respond without waiting for the leader.
         _ if method.skips_auth_wait() => false,
         // The round runs even if authentication seems disabled, since this member may lag. Snapshots, hashes
         // and diffs also rely on this round to see every acknowledged write.
@@ -66,6 +68,7 @@ fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
         Requirement::User if method == Method::Browse => true,
         Requirement::User => host.shared().auth.is_enabled(),
         Requirement::Open | Requirement::PerRequest => {
+            // The method belongs to the Auth service.
             method.service() == Method::AuthEnable.service() && host.shared().auth.is_enabled()
         }
     }
@@ -109,6 +112,7 @@ pub fn authenticate(host: &impl ServiceHost, credentials: &Credentials) -> Resul
 
 /// The user of a call, by the current users and tokens.
 pub(crate) fn caller(host: &impl ServiceHost, call: &Call) -> Result<Caller, auth::Error> {
+    // The client of a lock or an election was identified once, when its call began.
     if let Some(identity) = &call.identity {
         return host.shared().auth.read(|store| store.caller(identity));
     }
@@ -127,6 +131,7 @@ pub fn is_root(host: &impl ServiceHost, call: &Call) -> bool {
 /// Identifies the caller once, for a call that may outlive its token.
 pub fn identify(host: &impl ServiceHost, call: &Call) -> Result<Identity, auth::Error> {
     let credentials = &call.credentials;
+    // The first argument is true if the call has no token, so that only a certificate can identify its user.
     let identity =
         host.shared().auth.identify(credentials.token.is_none(), || authenticate(host, credentials));
     call.record(|details| identity.as_ref().map_or("", Identity::user).clone_into(&mut details.user));
@@ -242,6 +247,7 @@ impl Reader {
     /// Checks that users and roles have not changed since the first check, so that what was read may be
     /// returned.
     pub fn check_again(&self, host: &impl ServiceHost) -> Result<(), Error> {
+        // The auth revision is 0 for an anonymous caller, as while authentication is disabled.
         if self.0.revision != 0 && self.0.revision != host.shared().auth.revision() {
             return Err(auth::Error::OldRevision.into());
         }

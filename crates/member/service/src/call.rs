@@ -156,6 +156,7 @@ impl Call {
     /// The observer, or `None` for a request inside a lock or an election. Waiting for a lock makes many
     /// reads, so only the writes of such calls are recorded, by `locks`.
     pub(crate) fn direct_observer(&self) -> Option<&dyn CallObserver> {
+        // Only the requests inside a lock or an election have an `identity`.
         self.observer.as_deref().filter(|_| self.identity.is_none())
     }
 

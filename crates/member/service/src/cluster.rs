@@ -41,6 +41,7 @@ pub async fn alarm(
     call.record(|details| details.only_read = only_read);
     if !only_read {
         access::allow(host, &access::caller(host, call)?, &[Need::Root])?;
+        // etcd 3.5 would crash on an alarm of an unknown type.
         mixed_cluster::check_alarm(host, &request)?;
     }
     match execute(host, call, request).await? {

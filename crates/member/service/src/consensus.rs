@@ -102,6 +102,7 @@ pub(crate) async fn reach_revision(host: &impl ServiceHost, revision: i64) -> Re
 pub(crate) async fn catch_up(host: &impl ServiceHost) -> Result<(), engine::Error> {
     let caught_up = async {
         match host.read_index().await {
+            // A leader ID of 0 means that there is no leader.
             Err(engine::Error::Timeout | engine::Error::NoLeader) if host.status().leader() == 0 => Ok(()),
             caught_up => caught_up,
         }
@@ -140,7 +141,10 @@ pub(crate) async fn execute<C: Command>(
 ) -> Result<(ResponseHeader, Body), Error> {
     let began = host.now();
     let caller = access::caller(host, call)?;
+    // While a member runs etcd, a user name that is not UTF-8 must not enter the log.
     mixed_cluster::check_name(host, &caller.user)?;
+    // Old releases of etcd apply entries without a permission check during an alarm, so the check is made
+    // here. The request ID of this trial encoding does not matter.
     if mixed_cluster::skips_permissions(host) {
         let header = RequestHeader { id: 1, username: caller.user.clone(), auth_revision: caller.revision };
         Box::pin(mixed_cluster::check_entry(host, raft_request::encode_as(&header, &command))).await?;
@@ -148,7 +152,9 @@ pub(crate) async fn execute<C: Command>(
     let mut entry = Arc::default();
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
+    // A few cached records are read into the response at once. Others are read while it is sent.
     let read_short = |reply: Reply| Reads::of(host).without_waiting(|| reply.read_short());
+    // When the entry was applied, for the call's trace.
     let applying = outcome.as_ref().ok().and_then(|(_, applying)| *applying);
     let reply = outcome.map_err(Error::from).and_then(|(outcome, _)| Ok(read_short(outcome?)?));
     call.observe(&RequestEvent::Executed {
@@ -193,6 +199,7 @@ fn submit(
     link: Option<&CallerLink>,
     entry: &mut Arc<[u8]>,
 ) -> Result<oneshot::Receiver<ProposalResult>, engine::Error> {
+    // As in etcd, proposals are refused while too many committed entries wait to be applied.
     if host.status().committed().saturating_sub(host.status().applied()) > MAX_GAP {
         host.observe(&RequestEvent::ProposalFailed);
         return Err(engine::Error::TooManyRequests);

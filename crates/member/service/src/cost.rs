@@ -24,6 +24,7 @@ const OPERATION_COST: usize = 30;
 /// The function that estimates a query: [`Store::cost`], or the exact but slower [`Store::counted_cost`].
 type Estimator = fn(&Store, &RangeQuery) -> Cost;
 
+/// The cost of reading all keys of a range; nothing for a single key.
 fn all_of(store: &Store, estimator: Estimator, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Cost {
     match range_end.is_empty() {
         true => Cost::default(),
@@ -64,11 +65,13 @@ pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
 
 /// The cost of copying `bytes` bytes of values, which must also be flushed.
 pub(crate) fn copy(bytes: usize) -> Cost {
+    // Copying and flushing 20 bytes counts as visiting one key.
     Cost { keys: bytes / 20, ..Cost::default() }
 }
 
 fn compare(store: &Store, compare: &Compare) -> Cost {
     let all = all_of(store, Store::cost, &compare.key, &compare.range_end);
+    // Reading 100 bytes of values counts as visiting one key.
     let reads_values = compare.target() == CompareTarget::Value;
     Cost {
         keys: if reads_values { all.keys * STORED_KEY_COST + all.bytes / 100 } else { all.keys },
@@ -133,6 +136,7 @@ pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
 
 /// The most comparisons and operations of a transaction that is admitted like a single put.
 const FREE_TXN_OPERATIONS: usize = 5;
+// Such a transaction must stay below the cost at which a write on a busy member waits for a turn.
 const _: () = assert!(FREE_TXN_OPERATIONS * OPERATION_COST <= crate::flow::CROWDED_WRITE_KEYS);
 
 /// Decodes a transaction if it needs no reservation, whatever the store holds: it has few operations, all on

@@ -38,6 +38,7 @@ impl EncodedTxn {
     }
 }
 
+/// Counts comparisons and operations, and gives up above `most`.
 struct Counter {
     count: usize,
     most: usize,

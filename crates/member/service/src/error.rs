@@ -31,9 +31,10 @@ pub enum Error {
     /// The request would crash a member that runs etcd, or have a different effect there. The text describes
     /// what cannot be done.
     RefusedInMixedCluster(&'static str),
-    /// The [`crate::gate`] is closed. The request had no effect.
+    /// This process serves no keys, because its state is corrupt or abandoned ([`crate::gate`]). The request
+    /// had no effect.
     ServesNoKeys {
-        /// Why the gate is closed.
+        /// Why no keys are served.
         reason: Box<str>,
         /// Whether the method can write.
         is_write: bool,
@@ -119,6 +120,7 @@ impl Error {
             Error::RefusedInMixedCluster(what) => {
                 (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
+            // Clients retry a write at another member only after this fixed text, so it replaces the reason.
             Error::ServesNoKeys { is_write: true, .. } => {
                 (Code::Unavailable, api::error::NOT_PROCESSED.into())
             }

@@ -126,7 +126,9 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
 pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Option<TxnRequest> {
     let compare = txn.compare.first().filter(|compare| is_compaction_counter(&compare.key))?;
     let store = &host.shared().store;
+    // The client expects the counter to exist, since it compares with a version above 0.
     let is_expected = matches!(compare.target_union, Some(TargetUnion::Version(1..)));
+    // Aliases are in use if this key is one, or if any key with the prefix of the aliases exists.
     let has_aliases =
         compare.key != COMPACTION_COUNTER || store.sizes(&KeyRange::prefix(&compaction_counter(""))).keys > 0;
     if !is_expected

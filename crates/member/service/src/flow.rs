@@ -70,7 +70,8 @@ const LONG_WRITE_MEMORY: usize = 16 << 10;
 
 /// The pseudo-connection to which the budget charges all requests inside locks and elections. Together they
 /// get the share of one connection.
-static LOCAL: LazyLock<Connection> = LazyLock::new(|| Connection::new("locks and elections".to_owned()));
+static INTERNAL_CONNECTION: LazyLock<Connection> =
+    LazyLock::new(|| Connection::new("locks and elections".to_owned()));
 
 /// The memory of a long request, which its transport has reserved.
 #[derive(Clone)]
@@ -104,8 +105,13 @@ impl Flow {
         let budget = settings.budget.clone();
         let spawn_blocking = settings.spawn_blocking;
         let spawn_disk_read = settings.spawn_disk_read;
+        // A call without an observer of its own is internal, such as a request inside a lock or an election.
         let Some(observer) = call.direct_observer() else {
-            let client = Client { connection: LOCAL.clone(), user: String::new(), class: Class::Priority };
+            let client = Client {
+                connection: INTERNAL_CONNECTION.clone(),
+                user: String::new(),
+                class: Class::Priority,
+            };
             return Flow {
                 budget,
                 spawn_blocking,
@@ -161,11 +167,15 @@ impl Flow {
 
     /// Whether memory is so short that a long response should be read in the smallest possible parts.
     pub fn is_tight(&self) -> bool {
+        // When memory is short, only connections that already hold parts of a response are restricted. When
+        // it is critical, all are.
         self.client.connection.held(Resource::Parts) > 0 && self.budget.is_short()
             || self.budget.is_critical()
     }
 
-    fn queued(&self, held: usize) -> usize {
+    /// The memory to charge while the call waits in a queue, where it occupies `held` bytes. The budget
+    /// refuses a call whose charge does not fit, so a call that must not be refused charges 0.
+    fn queue_charge(&self, held: usize) -> usize {
         if self.may_be_refused { CALL_BYTES + held } else { 0 }
     }
 
@@ -187,8 +197,9 @@ impl Flow {
 
     /// Reserves bytes. `held` is what the call occupies while it waits.
     pub async fn reserve(&self, resource: Resource, bytes: usize, held: usize) -> Result<Permit, Etcd> {
+        // A call that cannot be refused is not charged in the queue, so its memory is counted separately.
         let _waiting = (!self.may_be_refused && held > 0).then(|| self.budget.count_call(&self.client, held));
-        let reservation = pin!(self.budget.reserve(resource, &self.client, bytes, self.queued(held)));
+        let reservation = pin!(self.budget.reserve(resource, &self.client, bytes, self.queue_charge(held)));
         timed_turn(self.observer.as_ref(), reservation).await.map_err(overloaded)
     }
 
@@ -231,7 +242,7 @@ impl Flow {
 
     /// Waits for a turn on `resource`, for work that visits `keys` keys.
     pub async fn turn(&self, resource: Resource, keys: usize) -> Result<Permit, Etcd> {
-        let turn = pin!(self.budget.reserve(resource, &self.client, keys, self.queued(0)));
+        let turn = pin!(self.budget.reserve(resource, &self.client, keys, self.queue_charge(0)));
         // The wait for a disk-read thread is already recorded as a wait for the disk, so it is not recorded
         // again as a wait for a turn.
         let observer = self.observer.as_ref().filter(|_| resource != Resource::DiskReads);
@@ -328,6 +339,7 @@ pub(crate) async fn admit_write(
     key: &[u8],
     mut cost: Cost,
 ) -> Result<WritePermits, Error> {
+    // The bytes that a long request has reserved from the memory that all connections share.
     let bytes = call.memory.as_ref().map_or(0, |memory| memory.0.lock().shared());
     cost.keys = cost.keys.saturating_add(bytes / RESERVED_BYTES_PER_KEY);
     let is_crowded = || host.service().calls.load(Ordering::Relaxed) > MAX_UNRESERVED_CALLS;

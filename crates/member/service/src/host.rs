@@ -48,8 +48,9 @@ pub trait Consensus {
     /// Completes when the leader differs from the one at the time of this call.
     fn next_leader(&self) -> impl Future<Output = ()> + Send;
 
-    /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be
-    /// retried.
+    /// Makes one attempt, of at most `limit`, to have the leader renew the leases `ids`
+    /// ([`crate::renewals::renew_as_leader`]). `confirms` is a term that this member confirms with its own
+    /// read round, so that the leader needs none. None if the attempt should be retried.
     fn renew_at_leader(
         &self,
         ids: &[i64],
@@ -179,14 +180,19 @@ pub struct Service {
     /// The number of reads and writes in flight.
     pub(crate) calls: AtomicUsize,
     pub(crate) lease_ids: LeaseIds,
+    /// Renewed leases whose checkpoints wait to be cleared through the log.
     pub(crate) clearings: Clearings,
+    /// Renewals that wait to be forwarded to the leader.
     pub(crate) forwarded: ForwardedRenewals,
+    /// Limits how often kube-apiserver's compaction counter may be written despite a full quota.
     pub(crate) quota_exceptions: QuotaExceptions,
+    /// The writes in flight and the write rate of each tenant.
     pub(crate) meters: Meters,
+    /// The keys that this member's calls have in the queues of locks and elections.
     pub(crate) places: Places,
     /// The clients that renew leases.
     pub renewers: Renewers,
-    /// Whether keys are served.
+    /// Refuses requests for keys while this process's state is corrupt or abandoned.
     pub gate: KeyGate,
 }
 

@@ -30,7 +30,7 @@ const MAX_BATCH: usize = 1_000;
 const MAX_BATCHES: usize = 64;
 
 /// Replaces [`MAX_BATCHES`] while the process is close to its memory limit.
-const SHORT_BATCHES: usize = 8;
+const MAX_BATCHES_WHEN_CRITICAL: usize = 8;
 
 /// A stream reads no further requests while it waits for the revocation of this many expired leases.
 const MAX_EXPIRED: usize = 100_000;
@@ -56,9 +56,13 @@ where
     let start = (host, call, Some(requests), FuturesOrdered::new(), Responses::default());
     unfold(start, |(host, call, mut requests, mut batches, mut responses)| async move {
         while responses.ready.is_empty() {
-            // An idle stream does not keep the memory of its last burst.
+            // An idle stream does not keep the memory of its last batch of responses.
             responses.ready.shrink_to(8);
-            let most = if host.service().settings.budget.is_critical() { SHORT_BATCHES } else { MAX_BATCHES };
+            let most = if host.service().settings.budget.is_critical() {
+                MAX_BATCHES_WHEN_CRITICAL
+            } else {
+                MAX_BATCHES
+            };
             let has_room = batches.len() < most && responses.expired.len() < MAX_EXPIRED;
             let retry = async { host.sleep(responses.retry_at.saturating_sub(host.now())).await };
             let step = tokio::select! {
@@ -89,6 +93,7 @@ where
     })
 }
 
+/// What the stream's loop has been woken for.
 enum Step<E> {
     Received(Vec<i64>),
     /// The client has closed its side, or the transport has failed.
@@ -195,6 +200,7 @@ async fn renew<E>(
         }
     }
     if let Some(caller) = &call.observer {
+        // Remembers which client renews these leases, which identifies the holder of a lock for operators.
         host.service().renewers.record(&ids, &**caller);
     }
     match renewals::renew(host, &ids).await {

@@ -62,17 +62,21 @@ pub fn with_header(mut body: Body, header: ResponseHeader) -> Result<Body, Error
 
 /// `KV/Put`.
 pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) -> Result<KvReply, Error> {
+    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key, here and
+    // in the other writes.
     floors::rename(host, call, &mut request.key, &[]);
     call.record_operation(|| operations::put(&request.key));
     apply::check::put(&request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
     let _reserved = tenants::admit(host, call, Write::Put(&request)).await?;
     quota::check(host, apply::quota::put_cost(&request)).await?;
-    let kept = cost::kept_by_put(&host.shared().store, &request);
-    let permits = flow::admit_write(host, call, &request.key, cost::copy(kept)).await?;
+    // The bytes of the stored record that a put with `ignore_value` copies.
+    let copied_bytes = cost::kept_by_put(&host.shared().store, &request);
+    let permits = flow::admit_write(host, call, &request.key, cost::copy(copied_bytes)).await?;
     // The wait for the flush follows the wait for the turn, so that only few calls poll for the flush at
     // once.
-    if call.memory.is_some() || kept > 0 && permits.has_turn() {
+    // Only a large write waits: a long request, which has reserved memory, or a copy of a long value.
+    if call.memory.is_some() || copied_bytes > 0 && permits.has_turn() {
         Box::pin(flow::wait_for_flush(host, call)).await;
     }
     permits.hold_until_applied(call);
@@ -129,6 +133,7 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     let mut count = request.operations(THREAD_OPERATIONS);
     if count > THREAD_OPERATIONS {
         let request = request.clone();
+        // Scanning 100 bytes of the encoding costs about as much as visiting one key.
         count = flow.read(length / 100, move || request.operations(usize::MAX)).await?;
     }
     flow::check_decoded(host, count * cost::OPERATION_BYTES)?;
@@ -145,6 +150,7 @@ async fn long_txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> 
     };
     let keys = cost::operations(count).keys;
     let (checked, _) = if count > THREAD_OPERATIONS {
+        // The call holds its memory now, so it waits for its turn instead of being refused.
         flow.started().read(keys, check).await?
     } else {
         flow.pace(keys).await;
@@ -176,10 +182,12 @@ impl CheckedTxn {
         let estimate = apply::check::txn(&request, max_ops).map(|()| {
             let count = cost::count_operations(&request);
             let write = (!apply::txn::is_read_only(&request)).then(|| {
-                let kept = cost::kept_values(store, &request);
+                let copied_bytes = cost::kept_values(store, &request);
                 (
-                    [cost::txn(store, &request), cost::copy(kept), cost::operations(count)].into_iter().sum(),
-                    kept,
+                    [cost::txn(store, &request), cost::copy(copied_bytes), cost::operations(count)]
+                        .into_iter()
+                        .sum(),
+                    copied_bytes,
                 )
             });
             Estimate { count, write }
@@ -193,6 +201,7 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     if let Some(observer) = call.direct_observer().filter(|observer| observer.is_logged()) {
         observer.details().named = operations::named_by(&request).into();
     }
+    // Renames the compaction counter for a tenant, and finds out whether a range reads at a given revision.
     let reads_history = estimate.is_ok() && floors::rename_in_txn(host, call, &mut request);
     let admit = |estimate: Estimate| {
         let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
@@ -203,8 +212,8 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
         Ok((Estimate { count, write: None }, _in_flight)) => {
             read_txn(host, call, &mut request, count, reads_history).await
         }
-        Ok((Estimate { write: Some((cost, kept)), .. }, _in_flight)) => {
-            write_txn(host, call, request, cost, kept, reads_history).await
+        Ok((Estimate { write: Some((cost, copied_bytes)), .. }, _in_flight)) => {
+            write_txn(host, call, request, cost, copied_bytes, reads_history).await
         }
     };
     if let Some(operations) = operations {
@@ -222,9 +231,9 @@ async fn check_memory(
     call: &Call,
     request: &TxnRequest,
     estimate: Cost,
-    kept: usize,
+    copied_bytes: usize,
 ) -> Result<Cost, Error> {
-    if flow::check_txn(host, estimate, kept).is_ok() {
+    if flow::check_txn(host, estimate, copied_bytes).is_ok() {
         return Ok(estimate);
     }
     access::allow_before_limit(host, call, &permission::txn(request)).await?;
@@ -237,7 +246,7 @@ async fn check_memory(
         cost::counted_memory(&store, &request)
     };
     let cost = Cost { memory: Box::pin(flow.read(estimate.keys, count)).await?, ..estimate };
-    flow::check_txn(host, cost, kept).map(|()| cost)
+    flow::check_txn(host, cost, copied_bytes).map(|()| cost)
 }
 
 async fn write_txn(
@@ -245,7 +254,7 @@ async fn write_txn(
     call: &Call,
     mut request: TxnRequest,
     cost: Cost,
-    kept: usize,
+    copied_bytes: usize,
     reads_history: bool,
 ) -> Result<KvReply, Error> {
     if reads_history {
@@ -253,16 +262,22 @@ async fn write_txn(
         Box::pin(host.read_index()).await?;
         floors::hide_history(host, call, &mut request)?;
     }
+    // kube-apiserver panics if its compaction counter has vanished, as it does when the client joins or
+    // leaves a tenant. So the counter is created first.
     if let Some(creation) = floors::missing_counter(host, &request) {
         Box::pin(quota::execute_txn(host, call, creation)).await?;
     }
-    let cost = check_memory(host, call, &request, cost, kept).await?;
+    let cost = check_memory(host, call, &request, cost, copied_bytes).await?;
+    // While a member runs etcd, a transaction that etcd might apply differently is checked before the
+    // proposal.
     if mixed_cluster::concerns_txn(host, &request) {
         Box::pin(mixed_cluster::check_txn(host, call, &request, cost)).await?;
     }
     let _reserved = tenants::admit(host, call, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
-    if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {
+    // Only a large write waits for a flush: one that has reserved memory from the shared budget, or copies
+    // stored values.
+    if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || copied_bytes > 0 {
         Box::pin(flow::wait_for_flush(host, call)).await;
     }
     permits.hold_until_applied(call);
@@ -331,6 +346,8 @@ async fn read_txn_locally(
         if cost.keys >= PACED_KEYS {
             Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;
         }
+        // The read first runs here, from the caches. After a miss, `repeat` runs it on a thread that may wait
+        // for the disk.
         let repeat = |()| {
             let flow = Flow::of(host, call, cost::first_key(request));
             let store = store.clone();

@@ -155,7 +155,7 @@ pub async fn time_to_live(
     let needs = request.keys.then_some(Need::Lease(Access::Read, LeaseId(request.id)));
     let reader = Reader::of(host, call, needs.as_slice())?;
     let (keys, bytes) =
-        if request.keys { extent(&host.shared().lessor, LeaseId(request.id)) } else { (0, 0) };
+        if request.keys { estimate_key_list(&host.shared().lessor, LeaseId(request.id)) } else { (0, 0) };
     let long = reserve_list(host, call, keys, bytes).await?;
     // The leader lists the keys even if the call is canceled, so the reservation must be held until it has
     // finished.
@@ -176,7 +176,7 @@ pub async fn time_to_live(
 
 /// The number of keys of a lease, and an estimate of the memory for listing them. The estimate assumes that
 /// all keys are as long as the longest of the first 16.
-fn extent(lessor: &Mutex<Lessor>, id: LeaseId) -> (usize, usize) {
+fn estimate_key_list(lessor: &Mutex<Lessor>, id: LeaseId) -> (usize, usize) {
     let lessor = lessor.lock();
     let longest = lessor.keys_after(id, None, 16).iter().map(|key| key.len()).max().unwrap_or(0);
     (lessor.key_count(id), lessor.key_count(id) * (KEY_BYTES + 2 * longest))
@@ -201,6 +201,7 @@ pub async fn leaders_time_to_live(
         {
             return result;
         }
+        // The leader's ID is in the member list only if there is a leader that this member knows.
         let (pause, error) = if host.shared().cluster.get().members.contains_key(&host.status().leader()) {
             let attempt = |limit| async move {
                 match host.status().is_leader() {
@@ -247,6 +248,8 @@ pub(crate) async fn request_from_leader<T, F: Future<Output = Option<T>>>(
         };
         attempts.push(attempt(left));
         let wait = left.min(host.service().settings.election_timeout);
+        // `Some(None)` is a failed attempt; if others are still running, the next one begins after a pause.
+        // `None` is a timeout or a new leader, after which the next attempt begins at once.
         match clock::timeout(host, wait, clock::race(attempts.next(), replaced)).await.flatten() {
             Some(None) if !attempts.is_empty() => {
                 _ = clock::timeout(host, RETRY_INTERVAL, host.next_leader()).await

@@ -32,6 +32,16 @@
 //!
 //! - A *read round* is Raft's ReadIndex: it completes when this member has applied all that was committed
 //!   before it began.
+//! - A *flow* ([`flow::Flow`]) is one call's handle to the budget (see below), and a *permit* is reserved
+//!   memory or a turn, which is released when it is dropped. `flow::admit_call` counts a call as in flight;
+//!   its last two arguments are the call's first key, which decides its priority (empty for none), and the
+//!   length of its request.
+//! - A *record* is an encoded `mvccpb.KeyValue`. A *long* response is one whose records are read only while
+//!   it is sent; its *outline* is the response without them. To *select* is to find records in the in-memory
+//!   index without reading them.
+//! - The *lessor* holds the leases, as in etcd. Only the leader's lessor, the *primary*, lets them expire.
+//! - The *auth revision* increases with every change of users or roles.
+//! - A rare future is wrapped in `Box::pin`, so that it does not enlarge the future of every call.
 //! - A *shard* is one of the single-threaded runtimes that serve connections.
 //! - The *budget* (crate `admission`) limits the memory of all calls in flight. It also schedules expensive
 //!   work fairly between clients, in *turns*. Work is measured in *keys*: the time to visit one key of the

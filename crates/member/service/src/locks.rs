@@ -39,6 +39,7 @@ pub async fn lock(
     request: LockRequest,
 ) -> Result<LockResponse, Error> {
     let memory = flow::admit_waiter(&**host, call)?;
+    // A session makes the lock's requests in the client's name. It grants a lease if the client names none.
     let session = Session::open(host, call)?;
     let lease = session.lease(request.lease).await?;
     let mut waiter = LockWaiter::join(session, memory, &request.name, lease, &Bytes::new()).await?;

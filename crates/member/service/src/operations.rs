@@ -92,6 +92,7 @@ pub(crate) struct TxnOperations {
     failure: Vec<TxnOperation>,
 }
 
+/// An operation on keys, or a nested transaction.
 enum TxnOperation {
     One(KeyOperation),
     Txn(TxnOperations),

@@ -68,7 +68,9 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
 /// meanwhile, which happens only if writes have outrun `controllers/compaction/kept_history.rs`.
 async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
     let store = &host.shared().store;
+    // Floors exist while history is kept for longer than clients have requested.
     while floors::has_floors(host) {
+        // Waits until the rows of the last compaction are gone from the disk, which may free enough.
         host.remove_compacted(store.compact_revision(), true).await;
         if has_room(host, cost) {
             return Ok(true);
@@ -84,6 +86,7 @@ async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
 pub(crate) async fn cut_history(host: &impl ServiceHost) -> Result<bool, Error> {
     let shared = host.shared();
     let cut = shared.cluster.get().tenancy.next_cut(&shared.store, "a member has reached its quota");
+    // A *cut* compacts kept history early. It has two commands: one records the reason, and one compacts.
     let Some((cut_record, compaction)) = cut else { return Ok(false) };
     propose_anonymously(host, cut_record).await??;
     match propose_anonymously(host, compaction).await? {

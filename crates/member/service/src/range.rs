@@ -53,6 +53,7 @@ pub(crate) async fn read_whole(flow: &Flow, long: LongBody) -> Result<Body, Erro
 pub fn long_body(selected: Selected, header: Option<ResponseHeader>) -> LongBody {
     let Selected { records, count, more, .. } = selected;
     let outline = Body::Range(RangeResponse { header, kvs: Vec::new(), more, count });
+    // A range has a single list of records, in slot 0.
     LongBody { outline, lists: vec![(0, Arc::new(records))] }
 }
 
@@ -89,12 +90,14 @@ async fn run_steps(
 ) -> Result<Selection, Error> {
     // Planted: range-without-round.
     if request.serializable {
+        // Runs a read round only if this member has not applied the requested revision yet.
         crate::consensus::reach_revision(host, request.revision).await?;
     } else if !planted::is("range-without-round") {
         let agreed = crate::consensus::read_keys(host).await;
         *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
         agreed?;
     }
+    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key.
     let renamed = floors::alias(host, call, &request.key, &request.range_end)
         .map(|key| Box::new(RangeRequest { key, ..request.clone() }));
     let request = renamed.as_deref().unwrap_or(request);
@@ -139,6 +142,8 @@ pub async fn select(
     let query = apply::read::query(request);
     let cost = store.cost(&query);
     let (result, permit) = if cost.keys <= LONG_READ_KEYS {
+        // A selection of medium length first lets the other clients of this shard have their share of the
+        // thread.
         if cost.keys >= PACED_KEYS {
             let flow = Box::new(flow());
             flow.pace(cost.keys).await;

@@ -89,6 +89,7 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
     let mut results = Vec::with_capacity(ids.len());
     for part in ids.chunks(MAX_FORWARDED) {
         let (sender, renewed) = oneshot::channel();
+        // `add` queues the renewals, and returns true if no task is forwarding the queue yet.
         if host.service().forwarded.add(part.to_vec(), sender) {
             host.spawn_renewal_forwarder();
         }
@@ -118,6 +119,7 @@ pub async fn renew_as_leader(
         part.iter().for_each(|&id| lessor.defer_expiry(LeaseId(id), now));
     }
     let mut results = vec![Renewed::NotFound; ids.len()];
+    // The positions in `ids` of the leases that have no result yet.
     let mut waiting: Vec<usize> = (0..ids.len()).collect();
     while !waiting.is_empty() {
         // A leader that does not know that it is deposed would promise time that its successor does not give.
@@ -141,6 +143,7 @@ pub async fn renew_as_leader(
                 false => return Err(LeaseError::NotPrimary),
             }
         };
+        // Tests can inject a delay here, under the name of etcd's failpoint.
         if failpoints::ARMED {
             host.sleep(failpoints::delay("beforeCheckpointInLeaseRenew")).await;
         }
@@ -198,6 +201,7 @@ pub async fn renew_one_as_leader(
 #[derive(Default)]
 pub(crate) struct Clearings {
     waiting: Mutex<Vec<i64>>,
+    /// Held while an entry is proposed, so that only one is in flight.
     proposing: tokio::sync::Mutex<()>,
 }
 

@@ -42,7 +42,7 @@ use self::throttle::{Attempt, LONGEST_WAIT, Throttle};
 use crate::{Call, Error, ServiceHost, access, floors, quota};
 
 /// The interval at which a throttled write is retried.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The bytes that a write may add to a full tenant, such as the status of a namespace that is being deleted.
 const SMALL_GROWTH: u64 = 1_024;
@@ -76,7 +76,9 @@ struct Meter {
     /// The bytes of the new versions that the writes in flight create, including those that only replace a
     /// value.
     writing: AtomicU64,
+    /// The tenant's recent writes, for the limits on its write rate and on space.
     throttle: Throttle,
+    /// The number of writes that were delayed. `refusals` counts those that were refused.
     delays: AtomicU64,
     refusals: AtomicU64,
 }
@@ -92,6 +94,8 @@ impl Meters {
             }
             drop(known);
             let mut known = self.0.write();
+            // The tenants have changed. Each keeps its meter by name, and is measured again, since its quota
+            // may differ.
             let Metered { tenants: old, meters } = std::mem::take(&mut *known);
             let mut by_name: BTreeMap<&String, Arc<Meter>> =
                 old.iter().map(|old| &old.name).zip(meters).collect();
@@ -108,6 +112,7 @@ impl Meters {
 #[derive(Default)]
 pub(crate) struct Reservation(SmallVec<[Share; 1]>);
 
+/// What one write has added to a tenant's meter: `growth` to `in_flight`, and `written` to `writing`.
 struct Share {
     meter: Arc<Meter>,
     growth: u64,
@@ -193,7 +198,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
                 meter.delays.fetch_add(u64::from(!is_delayed), Relaxed);
                 is_delayed = true;
                 call.record(|details| details.times.is_throttled = true);
-                host.sleep(RETRY).await;
+                host.sleep(RETRY_INTERVAL).await;
             }
             // Kept history is removed before a write is refused for lack of space.
             Limit::Space if can_cut => {
@@ -210,8 +215,8 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
     }
 }
 
-/// Makes one attempt to admit a write. The error has the limit that was hit, and the meter of the tenant that
-/// hit it.
+/// Makes one attempt to admit a write that has already `waited`. `can_cut` is whether kept history can be
+/// removed to free space. The error has the limit that was hit, and the meter of the tenant that hit it.
 fn reserve(
     host: &impl ServiceHost,
     call: &Call,
@@ -241,6 +246,7 @@ fn reserve(
         // `in_flight` is read before the growth and the size, so that a write that is applied meanwhile is
         // counted twice rather than not at all.
         let in_flight = meter.in_flight.load(Acquire);
+        // `growth` is an upper bound for the bytes that all applied writes have added, to any keys.
         let growth = shared.growth.load(Acquire);
         let mut cost = most;
         if growth + in_flight + most > meter.safe_until.load(Relaxed) {
@@ -311,6 +317,7 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
     else {
         return Vec::new();
     };
+    // While kept history can be removed, a delay of up to `LONGEST_WAIT` is waived, so it is no shortage.
     let waived = if has_kept_history(shared) { LONGEST_WAIT } else { Duration::ZERO };
     let described = tenants.iter().zip(meters).map(|(tenant, meter)| {
         let sizes = shared.store.sizes(&KeyRange::prefix(&tenant.prefix));
@@ -334,6 +341,7 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
 
 /// The size and the quota of the caller's tenant, if it has one.
 pub fn usage_of_caller(host: &impl ServiceHost, call: &Call) -> Option<(u64, u64)> {
+    // Compactions are deferred whenever a tenant has a user. Otherwise the caller need not be identified.
     let cluster = Some(host.shared().cluster.get()).filter(|cluster| cluster.tenancy.defers_compaction())?;
     let tenant = cluster.tenancy.tenants().of_user(&access::caller(host, call).ok()?.user)?;
     Some((host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes, tenant.quota))

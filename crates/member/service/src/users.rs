@@ -69,6 +69,7 @@ async fn change(
 }
 
 fn check_new_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
+    // While a member runs etcd, names that are not UTF-8 are refused.
     mixed_cluster::check_name(host, name)?;
     if name.len() > NAME_BYTES { Err(Error::NameTooLong(name.len())) } else { Ok(()) }
 }
@@ -149,6 +150,9 @@ pub async fn role_grant_permission(
     mixed_cluster::check_name(host, &request.name)?;
     request.perm.iter().try_for_each(|new| mixed_cluster::check_permission(host, call, new))?;
     let has_etcd = host.oldest_etcd().is_some();
+    // `kept` is the type of an old permission for the same range that the grant would leave in place.
+    // `unordered` has the types of the old permissions for that range if their order on other members is
+    // unknown.
     let (kept, unordered) = host.shared().auth.read(|store| {
         (
             store.permission_kept_by_grant(&request.name, &new),
@@ -205,6 +209,7 @@ pub(crate) async fn check_password(
         flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
     }
     if !is_right? {
+        // `refusal` chooses the error of a failed login for this user.
         return Err(host.shared().auth.read(|store| store.refusal(user)).into());
     }
     Ok(revision)

@@ -37,7 +37,9 @@ pub fn create(
     reserve: impl FnOnce(usize) -> bool,
 ) -> Option<String> {
     let user = identity.as_ref().map_or("", Identity::user);
+    // For this user, the history below its floor counts as compacted.
     let floor = (request.start_revision > 0).then(|| floors::of_user(host, user)).flatten();
+    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key.
     let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
         .map(|key| WatchCreateRequest { key, ..request.clone() });
     let request = renamed.as_ref().unwrap_or(request);
@@ -71,6 +73,7 @@ fn permit(
     let identity = identity?;
     let refusal =
         if identity.is_anonymous() { auth::Error::UserEmpty } else { auth::Error::PermissionDenied };
+    // As in etcd, an empty key means the smallest key.
     let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
     if stream.set_user(identity).covers(key, &request.range_end) { Ok(()) } else { Err(refusal) }
 }

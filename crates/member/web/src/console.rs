@@ -90,18 +90,18 @@ const HEADERS: [(HeaderName, &str); 6] = [
 /// A file as it is sent.
 struct File {
     name: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     text: &'static str,
     gzip: Bytes,
     /// The `ETag`, which is a hash of the text.
     tag: HeaderValue,
 }
 
-static SENT: LazyLock<Vec<File>> = LazyLock::new(|| {
-    let sent = FILES.iter().map(|&(name, kind, text)| {
+static PREPARED_FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
+    let sent = FILES.iter().map(|&(name, content_type, text)| {
         let hash = URL_SAFE_NO_PAD.encode(digest(&SHA256, text.as_bytes()));
         let tag = HeaderValue::try_from(format!("W/\"{hash}\"")).expect("base64 fits into a header");
-        File { name, kind, text, gzip: gzip(text.as_bytes(), Compression::best()).into(), tag }
+        File { name, content_type, text, gzip: gzip(text.as_bytes(), Compression::best()).into(), tag }
     });
     sent.collect()
 });
@@ -109,11 +109,11 @@ static SENT: LazyLock<Vec<File>> = LazyLock::new(|| {
 /// The response to a request for one of the console's files, or None for any other path.
 pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Bytes>> {
     let path = request.uri().path();
-    if path == "/console" || path == "/" && is_browser(request) {
-        return Some(to_page());
+    if path == "/console" || path == "/" && wants_html(request) {
+        return Some(redirect_to_console());
     }
     let name = path.strip_prefix(PATH)?;
-    let file = SENT.iter().find(|file| file.name == name)?;
+    let file = PREPARED_FILES.iter().find(|file| file.name == name)?;
     Some(match *request.method() {
         Method::GET | Method::HEAD => send(file, request),
         _ => not_allowed(&Method::GET),
@@ -121,13 +121,13 @@ pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Bytes>> {
 }
 
 /// Whether the client asks for HTML. Programs that accept any type do not.
-fn is_browser<B>(request: &Request<B>) -> bool {
+fn wants_html<B>(request: &Request<B>) -> bool {
     let mut accepted = request.headers().get_all(ACCEPT).iter();
     request.method() == Method::GET
         && accepted.any(|kinds| kinds.to_str().is_ok_and(|kinds| kinds.contains("text/html")))
 }
 
-fn to_page() -> Response<Bytes> {
+fn redirect_to_console() -> Response<Bytes> {
     let mut response = error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
     // The location is relative, so that it also works behind a proxy that adds a path prefix.
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
@@ -137,17 +137,17 @@ fn to_page() -> Response<Bytes> {
 
 fn send<B>(file: &File, request: &Request<B>) -> Response<Bytes> {
     let headers = request.headers();
-    let mut known = headers.get_all(IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
-    let mut response = if known.any(|tags| tags.split(',').any(|tag| file.tag == tag.trim())) {
+    let mut cached_tags = headers.get_all(IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
+    let mut response = if cached_tags.any(|tags| tags.split(',').any(|tag| file.tag == tag.trim())) {
         let mut response = Response::new(Bytes::new());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else if accepts_gzip(headers) {
-        let mut response = reply(StatusCode::OK, file.kind, file.gzip.clone());
+        let mut response = reply(StatusCode::OK, file.content_type, file.gzip.clone());
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         response
     } else {
-        reply(StatusCode::OK, file.kind, file.text)
+        reply(StatusCode::OK, file.content_type, file.text)
     };
     response.headers_mut().insert(ETAG, file.tag.clone());
     for (name, value) in HEADERS {

@@ -23,7 +23,7 @@ use crate::vars::Vars;
 /// Responds to a request on the client port that is for neither the API nor the console.
 pub(crate) async fn respond<B>(
     member: &Arc<Member>,
-    probed: &ProbeMetrics,
+    probe_metrics: &ProbeMetrics,
     request: &Request<B>,
 ) -> Response<Body> {
     let path = request.uri().path();
@@ -38,13 +38,14 @@ pub(crate) async fn respond<B>(
         (Some(Route::Variables), _) => not_allowed(&Method::GET),
         (Some(Route::Profiles), method) if member.config().pprof => match *method {
             Method::GET => {
-                let seconds = values(query, "seconds");
+                let seconds = query_values(query, "seconds");
                 let seconds = seconds.first().map(String::as_str);
+                // `spare` is the memory that the profiler may allocate.
                 profile::serve(&path[profile::PREFIX.len()..], seconds, member.memory().spare()).await
             }
             _ => not_allowed(&Method::GET),
         },
-        _ => return respond_to_monitoring(member, probed, request).await,
+        _ => return respond_to_monitoring(member, probe_metrics, request).await,
     };
     response.map(|body| Body::new(Full::new(body)))
 }
@@ -52,7 +53,7 @@ pub(crate) async fn respond<B>(
 /// Responds to a request for metrics or health, which may also arrive on a port of their own.
 pub(crate) async fn respond_to_monitoring<B>(
     member: &Arc<Member>,
-    probed: &ProbeMetrics,
+    probe_metrics: &ProbeMetrics,
     request: &Request<B>,
 ) -> Response<Body> {
     let path = request.uri().path();
@@ -62,10 +63,12 @@ pub(crate) async fn respond_to_monitoring<B>(
         (Some(Route::Health), _) => not_allowed(&Method::GET),
         (Some(Route::Metrics), _) => {
             let kind = "text/plain; version=0.0.4; charset=utf-8";
-            let is_certified = request.extensions().get::<grpc::ClientCertificate>().is_some();
-            let certificate = if is_certified { Certificate::Client } else { Certificate::None };
+            // The caller's certificate decides whether the metrics may include the names of tenants.
+            let has_client_certificate = request.extensions().get::<grpc::ClientCertificate>().is_some();
+            let certificate = if has_client_certificate { Certificate::Client } else { Certificate::None };
             let scrape =
                 move |member: &Member| grpc::scrape(member, Caller { certificate, ..Caller::default() });
+            // `server::report` runs the closure on another thread.
             if accepts_gzip(request.headers()) {
                 let text = server::report(member, move |member| gzip(&scrape(member), Compression::fast()));
                 let mut response = reply(StatusCode::OK, kind, text.await);
@@ -77,8 +80,9 @@ pub(crate) async fn respond_to_monitoring<B>(
         }
         (Some(Route::Probes), method) => match probes::find(path) {
             Some(selection) if method == Method::GET => {
-                let found = probes::run(member, probed, selection, &values(query, "exclude")).await;
-                probe_response(path, found, query)
+                let probe_result =
+                    probes::run(member, probe_metrics, selection, &query_values(query, "exclude")).await;
+                probe_response(path, probe_result, query)
             }
             Some(_) => not_allowed(&Method::GET),
             None => not_found(),
@@ -111,14 +115,14 @@ pub(crate) fn gzip(text: &[u8], level: Compression) -> Vec<u8> {
 }
 
 /// All values of a name in a query.
-fn values(query: &str, name: &str) -> Vec<String> {
+fn query_values(query: &str, name: &str) -> Vec<String> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).collect()
 }
 
 async fn health_response(member: &Arc<Member>, query: &str) -> Response<Bytes> {
-    let serializable = values(query, "serializable").first().is_some_and(|value| value == "true");
-    let health = health::check(member, &values(query, "exclude"), serializable).await;
+    let serializable = query_values(query, "serializable").first().is_some_and(|value| value == "true");
+    let health = health::check(member, &query_values(query, "exclude"), serializable).await;
     let text = serde_json::to_string(&health).unwrap_or_default();
     if health.is_good() {
         // etcd sets no content type here, so Go's server reports the JSON as plain text.
@@ -130,13 +134,13 @@ async fn health_response(member: &Arc<Member>, query: &str) -> Response<Bytes> {
 
 /// The response of `/livez`, `/readyz` and the checks below them. It is `ok`, and has a line for each check
 /// if one has failed or the query has `verbose`.
-fn probe_response(path: &str, found: ProbeResult, query: &str) -> Response<Bytes> {
-    if !found.is_good {
-        tracing::error!(path, reason = found.lines, "Health check error");
-        return error(StatusCode::SERVICE_UNAVAILABLE, &found.lines);
+fn probe_response(path: &str, probe_result: ProbeResult, query: &str) -> Response<Bytes> {
+    if !probe_result.is_good {
+        tracing::error!(path, reason = probe_result.lines, "Health check error");
+        return error(StatusCode::SERVICE_UNAVAILABLE, &probe_result.lines);
     }
     let verbose = query.split('&').any(|pair| pair.split('=').next() == Some("verbose"));
-    let text = if verbose { found.lines + "ok\n" } else { "ok\n".to_owned() };
+    let text = if verbose { probe_result.lines + "ok\n" } else { "ok\n".to_owned() };
     let mut response = reply(StatusCode::OK, TEXT, text);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response

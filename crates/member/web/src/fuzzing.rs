@@ -22,22 +22,23 @@ const LIMIT: usize = 4096;
 /// messages.
 pub fn json(input: &[u8]) {
     let [method, size, body @ ..] = input else { return };
-    let reading = Reading::nth(usize::from(*method), LIMIT);
-    let whole = messages(&reading, [Bytes::copy_from_slice(body)]);
-    let pieces = messages(&reading, body.chunks(usize::from(*size) + 1).map(Bytes::copy_from_slice));
+    let parser = Reading::nth(usize::from(*method), LIMIT);
+    let whole = messages(&parser, [Bytes::copy_from_slice(body)]);
+    let pieces = messages(&parser, body.chunks(usize::from(*size) + 1).map(Bytes::copy_from_slice));
     // The error for a value that is too long depends on the pieces.
     if body.len() <= LIMIT {
         assert_eq!(whole, pieces);
     }
     for message in whole.0 {
-        let text = reading.written(&message).expect("what was read can be written");
-        assert_eq!(messages(&reading, [Bytes::from(text)]).0, [message]);
+        // `written` converts the encoded message back to JSON.
+        let text = parser.written(&message).expect("what was read can be written");
+        assert_eq!(messages(&parser, [Bytes::from(text)]).0, [message]);
     }
 }
 
 /// The messages of a body, and the error after the last one, if there is one.
-fn messages(reading: &Reading<'_>, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Bytes>, Option<String>) {
-    let mut body = reading.requests(Pieces(pieces.into_iter().collect()));
+fn messages(parser: &Reading<'_>, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Bytes>, Option<String>) {
+    let mut body = parser.requests(Pieces(pieces.into_iter().collect()));
     let mut all = Vec::new();
     loop {
         match body.poll_next_unpin(&mut Context::from_waker(Waker::noop())) {

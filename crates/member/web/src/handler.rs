@@ -86,7 +86,10 @@ impl MemberHandler {
         client: &Client,
     ) -> Response<Body> {
         let access = &self.0.access;
+        // Rewrites the old prefix `/v3beta/` to `/v3/`.
         json::rename(request);
+        // Without TLS, `Host` is checked against `--host-whitelist`. With TLS, the client's certificate is
+        // checked instead.
         let refusal = if !client.is_secure {
             access.refuse(request)
         } else if self.is_certificate_login(request, client) {
@@ -95,7 +98,7 @@ impl MemberHandler {
         } else {
             self.refuse_common_name(request, client)
         };
-        if let Some(refusal) = refusal.or_else(|| self.refuse_page(request, client)) {
+        if let Some(refusal) = refusal.or_else(|| self.refuse_foreign_origin(request, client)) {
             return refusal.map(|text| Body::new(Full::new(text)));
         }
         if let Some(json) = &self.0.json
@@ -103,6 +106,7 @@ impl MemberHandler {
             && request.uri().path().starts_with(console::api::PREFIX)
         {
             let config = self.0.member.config();
+            // While there is no leader, these are the IDs of the disconnected members.
             let outage = console::api::outage(&self.0.member);
             let context = console::api::Context {
                 writes: self.0.console_writes,
@@ -113,6 +117,8 @@ impl MemberHandler {
                 outage: outage.as_deref(),
             };
             // These responses get no CORS headers, because no other origin may call the console's API.
+            // `translate` either responds itself, or rewrites the request for the gateway. The entries of the
+            // change log then get their undo commands.
             return match console::api::translate(request, context) {
                 Some(response) => response.map(|text| Body::new(Full::new(text))),
                 None if console::api::is_for_log(request) => {
@@ -128,10 +134,11 @@ impl MemberHandler {
             let refusal = page::error(StatusCode::SERVICE_UNAVAILABLE, error.message());
             return refusal.map(|text| Body::new(Full::new(text)));
         }
+        // `to_clean_path` returns a redirect if the path has empty, `.` or `..` segments.
         let mut response = match (page::to_clean_path(request), json) {
             // A browser's preflight request.
             _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
-            (Some(elsewhere), _) => elsewhere.map(|text| Body::new(Full::new(text))),
+            (Some(redirect), _) => redirect.map(|text| Body::new(Full::new(text))),
             (None, Some(_)) if socket::is_requested(request.headers()) => self.open_socket(request),
             (None, Some(json)) => json.respond(&self.0.services, request, body).await,
             (None, None) => match self.0.has_console.then(|| console::respond(request)).flatten() {
@@ -161,10 +168,10 @@ impl MemberHandler {
         }
     }
 
-    /// Refuses an API request from a web page that is not admitted, and logs the page's origin. Preflight
-    /// requests and other paths are only logged, since they change nothing. They get a response, which the
-    /// browser hides from the page.
-    fn refuse_page(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
+    /// Refuses an API request from a web page that is not admitted, and logs the page's origin. For preflight
+    /// requests and for paths outside the API, the origin is logged but the request is served, since it
+    /// changes nothing. It gets a response, which the browser hides from the page.
+    fn refuse_foreign_origin(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let path = request.uri().path();
         let is_api = path.starts_with(json::PREFIX) || path.starts_with(console::api::PREFIX);
         if !is_api && !origins::is_browser(request.headers()) {
@@ -178,7 +185,7 @@ impl MemberHandler {
 
     /// Waits until the member's data differ from the majority's if `differs` is true, and otherwise until
     /// they do not.
-    async fn wait_for_differing(&self, differs: bool) {
+    async fn wait_for_divergence(&self, differs: bool) {
         let mut reasons = self.0.member.gate().subscribe();
         // The wait cannot fail, because the gate lives as long as the member.
         let _ = reasons.wait_for(|reasons| reasons.contains_key(&GateCause::Differs) == differs).await;
@@ -222,13 +229,13 @@ impl MemberHandler {
     fn refuse_common_name(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
         let path = request.uri().path();
-        let is_ignored = self.0.json.is_some()
+        let is_name_ignored = self.0.json.is_some()
             && self.0.member.config().client_cert_auth
             && path.starts_with(json::PREFIX)
             && path != json::AUTHENTICATE
             && !json::has_token(request.headers())
             && self.0.member.auth().is_enabled();
-        (has_name && is_ignored).then(|| {
+        (has_name && is_name_ignored).then(|| {
             page::error(
                 StatusCode::BAD_REQUEST,
                 "CommonName of client sending a request against gateway will be ignored and not used as expected",
@@ -243,7 +250,7 @@ impl RequestHandler for MemberHandler {
         client: &Client,
         request: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
-        self.0.services.call_grpc(request, &|| describe(client))
+        self.0.services.call_grpc(request, &|| client_extensions(client))
     }
 
     /// Lists the connection for `cairn clients`.
@@ -265,14 +272,15 @@ impl RequestHandler for MemberHandler {
 
     async fn takes_clients(&self) {
         self.0.member.takes_clients().await;
-        self.wait_for_differing(false).await;
+        self.wait_for_divergence(false).await;
     }
 
     /// Completes when the member's data differ from the majority's, so that its clients are disconnected. An
-    /// error alone would not move a gRPC client to a member with the right data. After a failover the clients
-    /// stay connected: all members then have the abandoned history, and only their errors can show the cause.
+    /// error alone would not move a gRPC client to a member with the right data. Clients are not disconnected
+    /// if the gate is closed because another cluster has replaced this one in a failover. No member could
+    /// serve them then, and only an error message can show them the cause.
     async fn dismisses_clients(&self) {
-        self.wait_for_differing(true).await;
+        self.wait_for_divergence(true).await;
     }
 
     async fn page(
@@ -281,11 +289,11 @@ impl RequestHandler for MemberHandler {
         request: &mut Request<()>,
         body: &mut Option<RequestBody>,
     ) -> Response<Body> {
-        request.extensions_mut().extend(describe(client));
+        request.extensions_mut().extend(client_extensions(client));
         match self.1 {
             Pages::All => self.respond_to_http(request, body, client).await,
             Pages::Monitoring => match page::to_clean_path(request) {
-                Some(elsewhere) => elsewhere.map(|text| Body::new(Full::new(text))),
+                Some(redirect) => redirect.map(|text| Body::new(Full::new(text))),
                 None => {
                     endpoints::respond_to_monitoring(&self.0.member, &self.0.probe_metrics, request).await
                 }
@@ -296,11 +304,12 @@ impl RequestHandler for MemberHandler {
 
 /// Describes the client to the gRPC services: its connection, address and certificate. The certificate of a
 /// JSON request is only logged, unless the request has [`json::CertificateIsUser`].
-fn describe(client: &Client) -> Extensions {
+fn client_extensions(client: &Client) -> Extensions {
     let mut extensions = Extensions::new();
     extensions.insert(client.connection.clone());
-    if let Some(Ok(listed)) = client.context.clone().map(Arc::downcast::<OpenConnection>) {
-        extensions.insert(listed);
+    // `context` holds the connection's entry in the list for `cairn clients`, which `connected` has created.
+    if let Some(Ok(open_connection)) = client.context.clone().map(Arc::downcast::<OpenConnection>) {
+        extensions.insert(open_connection);
     }
     if let Some(remote) = client.remote {
         extensions.insert(ClientAddress(remote));

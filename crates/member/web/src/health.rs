@@ -37,11 +37,13 @@ pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializabl
     Health { health: if reason.is_empty() { "true" } else { "false" }, reason }
 }
 
+/// The reason text for the first active alarm that is not `excluded`.
 fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
+    // The type `None` selects all alarms.
     member.alarms().get(AlarmType::None.into()).find_map(|alarm| {
         let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
-        // The alarm of a blocked repair is ignored: it stops no requests, and a failed probe would restart
-        // healthy members.
+        // Cairn's own alarm `REPAIR_BLOCKED` means that a damaged member cannot start its automatic repair.
+        // It is ignored: it stops no requests, and a failed probe would restart healthy members.
         if alarm.alarm == apply::REPAIR_BLOCKED || excluded.iter().any(|name| name == kind.as_str_name()) {
             return None;
         }
@@ -56,8 +58,8 @@ fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
 /// Reads one key, serializable or linearizable.
 pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(), String> {
     if !serializable {
-        // Only linearizable checks fail at a closed gate. Liveness probes read serializably, and the restart
-        // that they would cause does not open the gate.
+        // The gate has a reason while it refuses requests. That fails only linearizable checks: liveness
+        // probes read serializably, and failing them would cause a restart, which does not open the gate.
         if let Some(reason) = member.gate().reason() {
             return Err(reason);
         }
@@ -66,10 +68,13 @@ pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(),
         if let Some(waited) = member.disk_silence() {
             return Err(format!("the disk of the write-ahead log has not responded for {waited:.1?}"));
         }
+        // Waits until this member has applied all committed entries. On a replica, its lag explains a failure
+        // better than the error does.
         member
             .linearize()
             .await
             .map_err(|error| server::replica_lag_reason(member).unwrap_or_else(|| error.to_string()))?;
+        // The cluster is fenced: it refuses writes, because a promoted replica replaces it.
         if member.cluster().lineage.successor().is_some() {
             return Err(apply::Rejection::Fenced.to_string());
         }

@@ -14,6 +14,8 @@
 //!   *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
 //! - A long response arrives from `grpc` in *pieces*. Its *preview* is a first copy, which serves only to
 //!   measure its length.
+//! - A *stream buffer* (`admission::StreamBuffer`) is the reservation for the longest message of an open
+//!   stream. Its method `fit` grows the reservation, and fails if the budget has no room.
 //! - A *replica* copies a cluster's data and serves clients, but is not a member.
 //! - A member's *gate* refuses requests for keys while its data must not be served, for example because they
 //!   differ from the majority's.

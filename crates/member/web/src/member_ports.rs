@@ -127,6 +127,8 @@ impl MemberPorts {
             self.accept(&queue_sender, Port { listener, protocols: Protocols::Http, handler }, false);
         }
         tokio::spawn(self.clone().accept_clients(queue_sender, listeners.client, listeners.http));
+        // Wait until all connections have closed, or until the process stops to change its role. Its open
+        // requests wait for the old cluster then, and would never finish.
         tokio::select! {
             biased;
             () = self.0.connections.serve(queue) => {}
@@ -149,8 +151,10 @@ impl MemberPorts {
             () = member.ready() => {}
             never = log_wait(member) => match never {},
         }
-        // This is decided once, at the start, because a later `auth disable` is meant to open the cluster to
-        // all clients.
+        // A port is unprotected if it was opened to the network because a root password is configured, but
+        // that password has not turned authentication on. It then accepts only local clients until
+        // authentication is on. This is decided once, at the start, because a later `auth disable` is meant
+        // to open the cluster to all clients.
         let is_local_only = server::is_port_unprotected(member);
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
@@ -162,8 +166,9 @@ impl MemberPorts {
                 is_local_only,
             );
         }
-        // Without a leader the ports open after a timeout, but only for operators. So `ready` is called only
-        // once the member has reached its cluster.
+        // Without a leader, `member.ready()` completes after a timeout, so that operators can inspect the
+        // member. Ordinary requests cannot be served then. So the callback `ready` waits until the member has
+        // published its attributes through Raft, which shows that it has reached its cluster.
         tokio::select! {
             () = member.published() => (self.0.ready)(),
             () = server::ports_closing(member) => return,
@@ -182,10 +187,10 @@ impl MemberPorts {
         let queue_sender = queue_sender.clone();
         let member = Arc::clone(&self.0.member);
         tokio::spawn(async move {
-            let wanted = |connection: &tls::Incoming| {
+            let is_allowed = |connection: &tls::Incoming| {
                 !is_local_only || connection.is_local() || member.auth().is_enabled()
             };
-            queue_sender.accept_if(port, server::ports_closing(&member), wanted).await;
+            queue_sender.accept_if(port, server::ports_closing(&member), is_allowed).await;
         });
     }
 }

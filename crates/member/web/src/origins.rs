@@ -33,7 +33,7 @@ const MAX_LOGGED_BYTES: usize = 300;
 /// The settings that distinguish the member's own pages and the admitted pages from all others.
 pub(crate) struct Origins {
     /// `--cors`.
-    admitted: Names,
+    cors_origins: Names,
     /// `--host-whitelist`.
     hosts: Names,
     /// The host names in `--advertise-client-urls`.
@@ -51,23 +51,26 @@ impl LoggedOrigins {
     /// Returns whether `origin` should be logged now, and records it if so.
     fn add(&mut self, origin: &str, now: Instant) -> bool {
         self.0.retain(|(_, at)| now.saturating_duration_since(*at) < LOG_INTERVAL);
-        let is_due = self.0.len() < MAX_LOGGED && self.0.iter().all(|(logged, _)| logged != origin);
-        if is_due {
+        let should_log = self.0.len() < MAX_LOGGED && self.0.iter().all(|(logged, _)| logged != origin);
+        if should_log {
             self.0.push((origin.to_owned(), now));
         }
-        is_due
+        should_log
     }
 }
 
 /// Why a page may not use the API.
 #[derive(Clone, Copy)]
 pub(crate) enum Refusal {
+    /// The page belongs to another origin, which `--cors` does not list.
     OtherOrigin,
     /// The origin is `null`, which does not identify a site.
     NullOrigin,
     /// `Host` equals the origin without its port. Either a proxy has dropped the port, or the page belongs to
     /// another port of the same host.
     PortMissing,
+    /// The member does not know the host name by which the browser has reached it, which could be DNS
+    /// rebinding.
     UnknownName,
 }
 
@@ -98,7 +101,7 @@ impl Origins {
         let hosts = client_urls.iter().filter_map(|url| Some(url.split_once("://")?.1));
         let advertised = hosts.map(|host| host_name(host).to_ascii_lowercase()).collect();
         Self {
-            admitted: access.origins.clone(),
+            cors_origins: access.origins.clone(),
             hosts: access.hosts.clone(),
             advertised,
             ports,
@@ -106,42 +109,48 @@ impl Origins {
         }
     }
 
-    /// Decides whether a request may use the JSON API, directly or as the console. `has_login` is true if
-    /// authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
+    /// Decides whether a request may use the JSON API, directly or as the console. `is_auth_enabled` is true
+    /// if authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
     pub(crate) fn admit(
         &self,
         request: &Request<()>,
         client: &Client,
-        has_login: bool,
+        is_auth_enabled: bool,
     ) -> Result<(), Refusal> {
         let headers = request.headers();
         let admit_if = |is_own: bool| if is_own { Ok(()) } else { Err(Refusal::OtherOrigin) };
         // Only browsers send this header, and only to HTTPS and loopback addresses.
         let site = headers.get(FETCH_SITE);
+        // Without `Origin`, the request comes from a program, from the member's own page, or from the address
+        // bar (`none`).
         let Some(origin) = headers.get(ORIGIN) else {
             return admit_if(site.is_none_or(|site| site == "same-origin" || site == "none"));
         };
         if self.allowed_origin(request, client).is_some() {
             return Ok(());
         }
-        let (scheme, page) = origin.to_str().unwrap_or_default().split_once("://").unwrap_or_default();
+        let (scheme, page_host) = origin.to_str().unwrap_or_default().split_once("://").unwrap_or_default();
         let host = access::host(request);
-        let is_same = !host.is_empty() && page.eq_ignore_ascii_case(host);
+        let is_same = !host.is_empty() && page_host.eq_ignore_ascii_case(host);
         let is_console = request.uri().path().starts_with(console::api::PREFIX);
         if !is_browser(headers) {
             // Programs that open WebSockets invent an origin: the host with any scheme or without its port,
             // `localhost`, or a URL with a path.
-            let is_portless =
-                page == "localhost" || !page.is_empty() && page.eq_ignore_ascii_case(without_port(host));
+            let is_portless = page_host == "localhost"
+                || !page_host.is_empty() && page_host.eq_ignore_ascii_case(without_port(host));
             // A proxy may drop the port from the host, or replace the host and add a header that reveals the
             // proxy.
             let is_proxied =
-                without_port(page).eq_ignore_ascii_case(host) || access::has_proxy_header(request);
+                without_port(page_host).eq_ignore_ascii_case(host) || access::has_proxy_header(request);
             return admit_if(
-                is_console || is_same || is_portless || is_proxied || page.len() > 1 && page.ends_with('/'),
+                is_console
+                    || is_same
+                    || is_portless
+                    || is_proxied
+                    || page_host.len() > 1 && page_host.ends_with('/'),
             );
         }
-        if is_same && scheme == "http" && !has_login && self.may_be_rebound(host) {
+        if is_same && scheme == "http" && !is_auth_enabled && self.may_be_rebound(host) {
             return Err(Refusal::UnknownName);
         }
         let is_own = match site {
@@ -154,7 +163,7 @@ impl Origins {
             Ok(())
         } else if origin == "null" {
             Err(Refusal::NullOrigin)
-        } else if site.is_none() && !is_same && without_port(page).eq_ignore_ascii_case(host) {
+        } else if site.is_none() && !is_same && without_port(page_host).eq_ignore_ascii_case(host) {
             Err(Refusal::PortMissing)
         } else {
             Err(Refusal::OtherOrigin)
@@ -193,7 +202,7 @@ impl Origins {
     /// site, so they do not cover a browser with a certificate.
     fn allowed_origin(&self, request: &Request<()>, client: &Client) -> Option<HeaderValue> {
         let has_certificate = || client.common_name.is_some() && !access::has_proxy_header(request);
-        if self.admitted.has("*") {
+        if self.cors_origins.has("*") {
             return (!has_certificate()).then(|| HeaderValue::from_static("*"));
         }
         let origin =
@@ -201,7 +210,8 @@ impl Origins {
         let text = origin.to_str().ok()?;
         // Browsers leave out the scheme's default port, whereas etcd's form of `--cors` includes it.
         let port = if text.starts_with("https:") { 443 } else { 80 };
-        (self.admitted.has(text) || self.admitted.has(&format!("{text}:{port}"))).then(|| origin.clone())
+        (self.cors_origins.has(text) || self.cors_origins.has(&format!("{text}:{port}")))
+            .then(|| origin.clone())
     }
 
     /// Sets the headers by which a browser decides whether the page may read the response.

@@ -79,7 +79,9 @@ pub(crate) fn find(path: &str) -> Option<Selection> {
 
 /// Metrics of the checks' results.
 pub(crate) struct ProbeMetrics {
+    /// Whether the last run of each check succeeded.
     last: GaugeVec,
+    /// All runs of each check, by result.
     all: IntCounterVec,
 }
 
@@ -131,6 +133,8 @@ pub(crate) async fn run(
         };
     }
     let includes = |check: &str| selection.checks == READY && !excluded.iter().any(|name| name == check);
+    // The full `/readyz` has two more checks, which etcd lacks. The first fails if the certificate revocation
+    // list has never been readable, because every client is then rejected.
     if includes("revocation_list")
         && let Some(why) = server::unread_revocation_list(member).await
     {

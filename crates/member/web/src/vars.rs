@@ -52,6 +52,7 @@ impl Vars {
         let progress = raft.peers.iter().map(|peer| {
             let matched = peer.matched.0;
             let next = peer.next.0;
+            // `flow` is Raft's progress state: probe, replicate or snapshot.
             (hex(Some(peer.id.0)), Progress { matched, next, state: state(&peer.flow) })
         });
         Self {

@@ -21,7 +21,8 @@ use crate::{Client, Error, FailedAttempt, rpc_message};
 
 /// The most attempts for a call.
 pub(crate) const ATTEMPTS: usize = 100;
-/// The pause of a call each time that as many attempts have failed as a majority of the endpoints.
+/// The pause between rounds of attempts. A round has as many attempts as a majority has endpoints: two, if
+/// there are three endpoints.
 const BACKOFF: Duration = Duration::from_millis(25);
 /// The pause that replaces [`BACKOFF`] for a stream that is reopened. It is longer, since reopening can cost
 /// a login.
@@ -56,17 +57,26 @@ pub(crate) struct Attempts {
     /// Whether a proxy forwards the call for its own client. That client gets an error if there is no
     /// connection within `dial_timeout`.
     is_forwarded: bool,
-    /// The endpoint of the last attempt.
+    /// The position of the last attempt's endpoint. The next attempt prefers the other endpoints.
     last: Option<usize>,
     failures: usize,
     /// The number of failures with an unknown outcome.
-    unknown: usize,
+    unknown_outcomes: usize,
 }
 
 impl Attempts {
     pub(crate) fn new(client: &Client, method: Method, repeat: Repeat, until: Option<Instant>) -> Attempts {
         let client = client.clone();
-        Attempts { client, method, repeat, until, is_forwarded: false, last: None, failures: 0, unknown: 0 }
+        Attempts {
+            client,
+            method,
+            repeat,
+            until,
+            is_forwarded: false,
+            last: None,
+            failures: 0,
+            unknown_outcomes: 0,
+        }
     }
 
     /// The attempts for a call that a proxy forwards.
@@ -81,7 +91,7 @@ impl Attempts {
     ) -> Result<T, Error> {
         loop {
             let connection = self.next().await?;
-            let result = before(self.until, attempt(connection.clone())).await;
+            let result = with_deadline(self.until, attempt(connection.clone())).await;
             match result.unwrap_or_else(|| Err(Status::deadline_exceeded("context deadline exceeded"))) {
                 Ok(result) => return Ok(result),
                 Err(status) => self.failed(&connection, status)?,
@@ -141,10 +151,12 @@ impl Attempts {
         }
         loop {
             let connection = self.next().await?;
+            // The attempt removes `requests` from this slot only when it first polls them. So if they are
+            // still there after a failure, none was consumed, and the next attempt can have them.
             let unread = Arc::new(Mutex::new(Some(requests)));
             let take = move || unread.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let lent = stream::iter(std::iter::once_with(take.clone()).flatten()).flatten();
-            let status = match attempt(connection.clone(), Box::pin(lent)).await {
+            let lazy_requests = stream::iter(std::iter::once_with(take.clone()).flatten()).flatten();
+            let status = match attempt(connection.clone(), Box::pin(lazy_requests)).await {
                 Ok(result) => return Ok(result),
                 Err(status) => status,
             };
@@ -163,9 +175,9 @@ impl Attempts {
         if self.failures > 0 && self.failures.is_multiple_of(pool.names().len() / 2 + 1) {
             sleep(if self.repeat == Repeat::Always { STREAM_BACKOFF } else { BACKOFF }).await;
         }
-        let dialled = || Instant::now() + self.client.inner.settings.dial_timeout;
-        let until = self.is_forwarded.then(dialled).or(self.until);
-        match before(until, pool.pick(self.last)).await {
+        let dial_deadline = || Instant::now() + self.client.inner.settings.dial_timeout;
+        let until = self.is_forwarded.then(dial_deadline).or(self.until);
+        match with_deadline(until, pool.pick(self.last)).await {
             Some(picked) => {
                 let (at, connection) = picked?;
                 self.last = Some(at);
@@ -184,6 +196,7 @@ impl Attempts {
     /// # Errors
     /// The request must not be retried. Returns the error for the caller.
     pub(crate) fn failed(&mut self, connection: &Connection, status: Status) -> Result<(), Error> {
+        // Only a status that was made from a local transport error has a source.
         let is_broken = status.source().is_some();
         if is_broken {
             connection.retire();
@@ -191,6 +204,7 @@ impl Attempts {
         let endpoints = self.client.pool().names().len();
         // A member adds the reason header only to a write that had no effect.
         let reason = status.metadata().get(api::error::REASON_HEADER);
+        // If a member has declined the request without processing it, only another endpoint can help.
         let is_declined =
             endpoints > 1 && (reason.is_some() || status.message() == api::error::NOT_PROCESSED);
         let is_unsent = was_not_processed(&status) || is_declined;
@@ -209,15 +223,16 @@ impl Attempts {
         }
         let is_at_learner = endpoints > 1 && status.message() == api::Error::NotSupportedForLearner.message();
         let is_unprocessed = is_unsent || is_at_learner;
-        self.unknown += usize::from(!is_unprocessed);
+        self.unknown_outcomes += usize::from(!is_unprocessed);
         let is_unavailable = status.code() == Code::Unavailable;
         let is_safe = match self.repeat {
             Repeat::Never => false,
-            Repeat::OncePerEndpoint => is_unavailable && self.unknown <= endpoints,
+            Repeat::OncePerEndpoint => is_unavailable && self.unknown_outcomes <= endpoints,
             Repeat::Often => is_unavailable,
-            Repeat::Always => is_unavailable || is_cut(&status),
+            Repeat::Always => is_unavailable || is_closed_by_proxy(&status),
         };
         let has_attempts = self.repeat == Repeat::Always || self.failures < ATTEMPTS;
+        // With `single_connection`, a broken connection is not replaced, so a retry could only fail.
         let has_connection = !(is_broken && self.client.inner.settings.single_connection);
         if (is_unprocessed || is_safe) && has_attempts && has_connection {
             return Ok(());
@@ -253,7 +268,7 @@ fn for_caller(status: &Status) -> Status {
 
 /// Whether a proxy between client and server has closed the stream. HAProxy, for example, closes an idle
 /// stream without a status, or resets it.
-fn is_cut(status: &Status) -> bool {
+fn is_closed_by_proxy(status: &Status) -> bool {
     matches!(status.code(), Code::Cancelled | Code::Internal)
         || status.code() == Code::Unknown && status.message().contains("missing grpc-status")
 }
@@ -268,13 +283,13 @@ fn was_not_processed(status: &Status) -> bool {
         });
         // The call that gets the last stream ID of a connection fails before its body is sent. h2 reports
         // that only in the error's text.
-        let is_last = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
-        is_canceled || is_refused || is_last || error.is::<ConnectError>()
+        let has_no_stream_id = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
+        is_canceled || is_refused || has_no_stream_id || error.is::<ConnectError>()
     })
 }
 
-/// The result of `work`; none if the deadline passes before.
-async fn before<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+/// Returns the result of `work`, or `None` if the deadline `until` passes first.
+async fn with_deadline<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
     match until {
         Some(until) => timeout_at(until, work).await.ok(),
         None => Some(work.await),

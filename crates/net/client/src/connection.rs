@@ -26,7 +26,8 @@ pub(crate) struct ConnectionState {
     is_retired: bool,
 }
 
-/// A connection that never dials again. Clones share it.
+/// An HTTP/2 connection. Unlike an ordinary tonic channel, it does not reconnect after it breaks. Clones
+/// share it.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
@@ -94,6 +95,7 @@ impl AsyncRead for Observed {
             let bytes = &buffer.filled()[filled..];
             match bytes.get(TYPE_AT - self.read) {
                 Some(&SETTINGS) => self.state.send_modify(|state| state.is_greeted = true),
+                // The server does not speak HTTP/2, which always begins with SETTINGS.
                 Some(_) => self.state.send_modify(|state| state.is_retired = true),
                 None => {}
             }

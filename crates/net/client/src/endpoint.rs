@@ -28,7 +28,7 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// The time to connect and to receive the server's greeting, as in Go's gRPC.
-const GREETING: Duration = Duration::from_secs(20);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,8 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Parses a URL or `host:port`. As in etcd's client, a URL with another scheme is used as an address.
+    /// Parses a URL or `host:port`. As in etcd's client, a URL with an unknown scheme is accepted, and only
+    /// its host and port are used.
     pub(crate) fn parse(text: &str) -> Endpoint {
         let text = text.trim();
         for (scheme, is_secure) in [("unix:", None), ("unixs:", Some(true))] {
@@ -105,6 +106,7 @@ impl Endpoint {
                 (stream.into(), host)
             }
             Address::File(path) => {
+                // A socket has no host name, so TLS verifies the certificate against the file's name.
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("localhost");
                 (UnixStream::connect(path).await?.into(), name)
             }
@@ -141,7 +143,7 @@ impl Endpoint {
     /// # Errors
     /// The connection has failed. The message has the form of Go's client.
     pub(crate) async fn connect(&self, settings: &Settings) -> Result<Connection, String> {
-        let connected = timeout(GREETING, self.connect_without_limit(settings)).await;
+        let connected = timeout(GREETING_TIMEOUT, self.connect_without_limit(settings)).await;
         connected.unwrap_or_else(|_| Err(format!("{self} does not respond")))
     }
 
@@ -164,6 +166,8 @@ impl Endpoint {
             .initial_stream_window_size(settings.stream_window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_timeout(settings.keepalive_timeout);
+        // A member recognizes a command of `cairn` by this value of an HTTP/2 setting, and serves it even
+        // before the member has reached its cluster. With several endpoints, such a member is better avoided.
         if settings.is_command && settings.endpoints.len() == 1 {
             builder = builder.http2_max_header_list_size(tls::COMMAND_HEADER_LIST_SIZE);
         }
@@ -202,7 +206,7 @@ impl Endpoint {
     }
 }
 
-/// The time between two pings for the flag's value; none without pings.
+/// The time between two pings for a value of `--keepalive-time`; `None` for zero, which disables pings.
 fn keepalive_interval(flag: Duration) -> Option<Duration> {
     (!flag.is_zero()).then(|| flag.max(MIN_KEEPALIVE))
 }

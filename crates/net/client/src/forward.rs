@@ -64,6 +64,7 @@ fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
     Request::from_parts(metadata.clone(), Extensions::default(), message)
 }
 
+/// Converts this client's error into the status that the proxy returns to its own client.
 fn status(error: Error) -> Status {
     match error {
         Error::Refused(status) => status,

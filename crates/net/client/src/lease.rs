@@ -19,15 +19,15 @@ const INITIAL_TTL: Duration = Duration::from_secs(5);
 /// The pause after the cluster has refused a renewal.
 const RETRY: Duration = Duration::from_millis(500);
 /// How long [`Session::give_up`] waits for the revocation of its lease.
-const GIVE_UP: Duration = Duration::from_secs(2);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Renews a lease each time after a third of its time to live. A renewal without a response after another
-/// sixth is also sent to the next endpoint, so four members can be tried in time.
+/// Renews a lease whenever a third of its TTL has passed. If a renewal gets no response within a sixth of the
+/// TTL, it is also sent to the next endpoint. So four members can be tried before the lease expires.
 pub struct KeepAlive {
     client: Client,
     attempts: Attempts,
     id: i64,
-    open: Option<Open>,
+    open: Option<OpenStream>,
     ttl: Duration,
     /// When the next renewal is due.
     next: Instant,
@@ -36,7 +36,7 @@ pub struct KeepAlive {
 }
 
 /// An open keep-alive stream: the sender of its requests, and its responses.
-type Open = (mpsc::UnboundedSender<LeaseKeepAliveRequest>, Responses<LeaseKeepAliveResponse>);
+type OpenStream = (mpsc::UnboundedSender<LeaseKeepAliveRequest>, Responses<LeaseKeepAliveResponse>);
 
 impl KeepAlive {
     /// Begins to renew the lease `id`. The first renewal is due at once.
@@ -58,6 +58,8 @@ impl KeepAlive {
             let connection = self.open.as_ref().map(|(_, responses)| responses.connection.clone());
             let attempt = |connection| self.client.renew(connection, self.open.take(), self.id);
             let renewal = self.attempts.race(self.ttl / 6, connection, attempt);
+            // `race` has overlapping attempts, and returns the first success. A TTL of 0 means that the lease
+            // no longer exists.
             match timeout_at(self.end, renewal).await.ok()? {
                 Ok((_, response)) if response.ttl <= 0 => return None,
                 Ok((open, response)) => {
@@ -95,9 +97,9 @@ impl Client {
     async fn renew(
         &self,
         connection: Connection,
-        open: Option<Open>,
+        open: Option<OpenStream>,
         id: i64,
-    ) -> Result<(Open, LeaseKeepAliveResponse), Status> {
+    ) -> Result<(OpenStream, LeaseKeepAliveResponse), Status> {
         let request = LeaseKeepAliveRequest { id };
         let (requests, mut responses) = match open {
             Some(open) => {
@@ -138,7 +140,8 @@ impl Session {
     /// Revokes the lease, which deletes all its keys, including any whose creation got no response. If the
     /// revocation gets no response either, the lease expires after this process has exited.
     pub async fn give_up(&self, client: &Client) {
-        let _ = client.call(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + GIVE_UP)).await;
+        let _ =
+            client.call(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + REVOKE_TIMEOUT)).await;
     }
 
     /// Returns once the lease has expired or was revoked.

@@ -99,7 +99,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// Whether etcd has an error with this text.
+/// Whether `text` is the message of one of etcd's own errors. Go's client prints those without the gRPC code.
 pub fn is_known(text: &str) -> bool {
     api::Error::ALL.iter().any(|error| error.message() == text)
 }
@@ -163,6 +163,7 @@ impl Client {
     /// The cluster does not respond.
     pub async fn sync_endpoints(&self, until: Option<Instant>) -> Result<(), Error> {
         let list = self.call(MemberListRequest { linearizable: true }, until).await?;
+        // A member has no name until it has started.
         let started = list.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = started.flat_map(|member| member.client_ur_ls).collect();
         if endpoints.is_empty() || endpoints == self.endpoints() {
@@ -272,10 +273,12 @@ impl Client {
         const NEED_LOGIN: [api::Error; 2] = [api::Error::InvalidAuthToken, api::Error::UserEmpty];
         Box::pin(async move {
             let mut attempts = Attempts::new(self, method, repeat, until);
+            // This range only counts the retries that are left.
             let mut retries = 1..ATTEMPTS;
-            // A request is retried if a change of users or roles has overtaken it, which can also happen with
-            // a certificate instead of a token, or if a login can renew its token. A token that the user has
-            // given cannot be renewed.
+            // Two auth errors are retried. `AuthOldRevision` means that users or roles changed after the
+            // request was authenticated, which also happens to clients with a certificate. An invalid or
+            // missing token is retried if a new login can replace it. Neither is retried with a token from
+            // the settings, which cannot be renewed.
             let is_stale = |error: &Error| {
                 self.inner.settings.token.is_empty() && error.is(api::Error::AuthOldRevision)
                     || self.has_password() && NEED_LOGIN.iter().any(|known| error.is(*known))

@@ -27,6 +27,7 @@ const BACKOFF: Backoff = Backoff::new(RETRY, Duration::from_secs(20));
 /// Connections to all endpoints.
 pub(crate) struct Pool {
     state: Arc<State>,
+    /// A counter that selects the endpoint for the next call, round-robin.
     next: AtomicUsize,
     /// The tasks of the endpoints, which end with the pool.
     _tasks: JoinSet<()>,
@@ -52,7 +53,7 @@ enum Slot {
     /// The TLS settings do not match the server's, so a retry cannot help.
     Mismatch {
         message: String,
-        dialled: Instant,
+        dialled_at: Instant,
     },
 }
 
@@ -124,8 +125,8 @@ impl Pool {
     fn mismatch_since(&self, time: Instant) -> Option<String> {
         let mut recent = None;
         for slot in self.state.slots.borrow().iter() {
-            let Slot::Mismatch { message, dialled } = slot else { return None };
-            recent = recent.or((*dialled >= time).then(|| message.clone()));
+            let Slot::Mismatch { message, dialled_at } = slot else { return None };
+            recent = recent.or((*dialled_at >= time).then(|| message.clone()));
         }
         recent
     }
@@ -134,7 +135,7 @@ impl Pool {
     pub(crate) fn connection_error(&self) -> String {
         let slots = self.state.slots.borrow();
         let failures = slots.iter().filter_map(|slot| match slot {
-            Slot::Failed { message, at } | Slot::Mismatch { message, dialled: at } => Some((at, message)),
+            Slot::Failed { message, at } | Slot::Mismatch { message, dialled_at: at } => Some((at, message)),
             Slot::Dialling | Slot::Open(_) => None,
         });
         match failures.max() {
@@ -148,14 +149,16 @@ impl Pool {
 }
 
 impl State {
+    /// The task of the endpoint at position `at`: dials it, and dials again whenever that fails or the
+    /// connection is retired.
     async fn keep_connected(self: Arc<State>, at: usize) {
         let endpoint = Endpoint::parse(&self.settings.endpoints[at]);
         let set = |slot: Slot| self.slots.send_modify(|slots| slots[at] = slot);
         let mut backoff = BACKOFF;
         let mut may_diagnose = true;
         loop {
-            let dialled = Instant::now();
-            let slot = self.connect(&endpoint, dialled, &mut may_diagnose).await;
+            let dialled_at = Instant::now();
+            let slot = self.connect(&endpoint, dialled_at, &mut may_diagnose).await;
             let wanted = self.wanted.notified();
             set(slot.clone());
             if let Slot::Open(connection) = slot {
@@ -166,16 +169,18 @@ impl State {
                 set(Slot::Dialling);
                 backoff.reset();
             }
-            sleep_until(dialled + RETRY).await;
-            let _ = timeout_at(dialled + backoff.next_delay(), wanted).await;
+            // Dial again after the backoff. A waiting call shortens the pause, but not below `RETRY`.
+            sleep_until(dialled_at + RETRY).await;
+            let _ = timeout_at(dialled_at + backoff.next_delay(), wanted).await;
         }
     }
 
     /// Makes one attempt to connect. If the server does not greet, this checks for a TLS mismatch.
     ///
-    /// A check that finds nothing is not repeated until a connection has opened. The check needs a connection
-    /// of its own, so behind a round-robin load balancer it could get the live member every time.
-    async fn connect(&self, endpoint: &Endpoint, dialled: Instant, may_diagnose: &mut bool) -> Slot {
+    /// After a check that finds no mismatch, `may_diagnose` is false until a connection has opened. The check
+    /// opens a connection of its own. Behind a round-robin load balancer with one dead and one live member,
+    /// repeated checks could get the live member every time, and leave the dead one to the real attempts.
+    async fn connect(&self, endpoint: &Endpoint, dialled_at: Instant, may_diagnose: &mut bool) -> Slot {
         let failed = |message| Slot::Failed { message, at: Instant::now() };
         let connection = match endpoint.connect(&self.settings).await {
             Ok(connection) => connection,
@@ -186,7 +191,7 @@ impl State {
             && *may_diagnose
             && let Some(message) = tls_mismatch(endpoint, &self.settings).await
         {
-            return Slot::Mismatch { message, dialled };
+            return Slot::Mismatch { message, dialled_at };
         }
         *may_diagnose = is_greeted;
         if is_greeted || self.settings.single_connection {

@@ -49,6 +49,7 @@ impl Decoder for Raw {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
+        // The same buffer sizes as the server's codec.
         api::codec::buffers()
     }
 }

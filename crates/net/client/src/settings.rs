@@ -46,7 +46,8 @@ pub struct Settings {
     pub is_command: bool,
     /// Whether ranges may read revisions that clients have compacted, but that `--keep-history` retains.
     pub reads_kept_history: bool,
-    /// Whether status requests also request an [`api::confirmation`].
+    /// Whether status requests also make the member confirm that it is up to date and undamaged (see
+    /// [`api::confirmation`]).
     pub confirms_status: bool,
     /// Whether a snapshot is accepted from a member whose data differ from the majority's.
     pub accepts_differing_data: bool,

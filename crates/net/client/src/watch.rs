@@ -17,7 +17,7 @@ use crate::{Client, Error, Responses, is_known, rpc_message};
 
 /// How long a watch that has lost its member waits for the others to elect a leader. A member waits three
 /// default election timeouts before it cancels an open watch.
-const ELECTION: Duration = Duration::from_secs(3);
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 /// One response of a watch: events, a progress notification, or the watch's end.
 #[derive(Clone, Debug, Default)]
@@ -49,13 +49,13 @@ pub struct Watch {
     attempts: Attempts,
     create: WatchCreateRequest,
     needs_leader: bool,
-    open: Option<Open>,
+    open: Option<OpenStream>,
     /// When the last stream broke. It is cleared once the next stream has responded.
-    broken: Option<Instant>,
+    broken_at: Option<Instant>,
     has_ended: bool,
 }
 
-struct Open {
+struct OpenStream {
     requests: mpsc::UnboundedSender<WatchRequest>,
     responses: Responses<WatchResponse>,
 }
@@ -70,7 +70,7 @@ impl Watch {
             create,
             needs_leader,
             open: None,
-            broken: None,
+            broken_at: None,
             has_ended: false,
         }
     }
@@ -105,7 +105,7 @@ impl Watch {
             let (connection, status) = match &mut self.open {
                 Some(open) => match open.responses.expect().await {
                     Ok(response) => {
-                        self.broken = None;
+                        self.broken_at = None;
                         return Ok(response);
                     }
                     Err(status) => (open.responses.connection.clone(), status),
@@ -121,7 +121,7 @@ impl Watch {
                         .await
                     {
                         Ok((requests, responses)) => {
-                            self.open = Some(Open { requests, responses });
+                            self.open = Some(OpenStream { requests, responses });
                             continue;
                         }
                         Err(status) => (connection, status),
@@ -129,11 +129,16 @@ impl Watch {
                 }
             };
             self.open = None;
+            // "No leader" ends a watch that requires a leader, except shortly after its stream broke: the
+            // member that failed may have been the leader, and the others need time for an election.
             if status.message() != api::Error::NoLeader.message() {
-                self.broken = Some(Instant::now());
-            } else if self.needs_leader && self.broken.is_none_or(|broken| broken.elapsed() > ELECTION) {
+                self.broken_at = Some(Instant::now());
+            } else if self.needs_leader
+                && self.broken_at.is_none_or(|broken_at| broken_at.elapsed() > ELECTION_WAIT)
+            {
                 return Err(Error::Refused(status));
             }
+            // This returns an error if the failure must not be retried.
             self.attempts.failed(&connection, status)?;
         }
     }
@@ -151,6 +156,7 @@ impl Watch {
             if response.watch_id == -1 || (response.canceled && !response.cancel_reason.is_empty()) {
                 return Some(self.end(response.cancel_reason));
             }
+            // A watch "from now" must resume from the revision at which it was first created.
             if self.create.start_revision == 0 {
                 self.create.start_revision = header.revision + 1;
             }
@@ -175,7 +181,9 @@ impl Watch {
             self.has_ended = true;
             notice.error = Some(match notice.cancel_reason.as_str() {
                 _ if notice.compact_revision != 0 => api::Error::Compacted.message().to_owned(),
+                // etcd's client reports this error for a cancellation without a reason.
                 "" => api::Error::FutureRev.message().to_owned(),
+                // etcd's own error messages are shown without a gRPC code.
                 reason if is_known(reason) => reason.to_owned(),
                 reason => rpc_message(&Status::failed_precondition(reason)),
             });

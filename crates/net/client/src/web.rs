@@ -11,7 +11,7 @@ use super::Settings;
 use super::endpoint::Endpoint;
 
 /// The longest body that is read.
-const LONGEST: u64 = 16 << 20;
+const MAX_BODY_BYTES: u64 = 16 << 20;
 
 /// Why no connection to an endpoint could be opened.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub async fn get(
 }
 
 async fn read_body(stream: impl AsyncRead + Unpin, limit: Duration) -> io::Result<String> {
-    let mut stream = stream.take(LONGEST);
+    let mut stream = stream.take(MAX_BODY_BYTES);
     let mut response = Vec::new();
     while timeout(limit, stream.read_buf(&mut response)).await?? > 0 {}
     let response = String::from_utf8_lossy(&response);

@@ -43,6 +43,7 @@ pub(crate) struct Client {
     request_timeout: Duration,
     /// The endpoint for the next connection.
     next: usize,
+    /// The connection in use, if there is one.
     open: Option<client::Client>,
 }
 
@@ -65,14 +66,19 @@ impl Client {
     /// Reads a key, or all keys with this prefix.
     pub(crate) async fn get(&mut self, key: &str, is_prefix: bool) -> Result<RangeResponse, Failure> {
         let range_end = if is_prefix { prefix_end(key.as_bytes()) } else { Default::default() };
-        self.ask(RangeRequest { key: key.to_owned().into(), range_end, ..RangeRequest::default() }).await
+        self.call_any_endpoint(RangeRequest {
+            key: key.to_owned().into(),
+            range_end,
+            ..RangeRequest::default()
+        })
+        .await
     }
 
     /// Writes a key. The key may be written twice if a response is lost.
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Result<(), Failure> {
         let key = key.to_owned().into();
         let value = value.to_owned().into();
-        self.ask(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
+        self.call_any_endpoint(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
     }
 
     /// Watches the keys with a prefix, from a revision on.
@@ -95,7 +101,10 @@ impl Client {
     }
 
     /// Sends a request to one endpoint after the other.
-    async fn ask<Q: UnaryRequest + Clone>(&mut self, request: Q) -> Result<Q::Response, Failure> {
+    async fn call_any_endpoint<Q: UnaryRequest + Clone>(
+        &mut self,
+        request: Q,
+    ) -> Result<Q::Response, Failure> {
         let mut last = Failure::Transient("no endpoint".to_owned());
         for _ in 0..self.settings.endpoints.len() {
             let client = self.connected().await?;
@@ -122,6 +131,7 @@ impl Client {
         for _ in 0..self.settings.endpoints.len() {
             let endpoint = &self.settings.endpoints[self.next % self.settings.endpoints.len()];
             self.next = self.next.wrapping_add(1);
+            // The settings for this one endpoint.
             let settings = self.settings.at(endpoint);
             let connecting = async {
                 // This check fails at once, with the cause, if the endpoint cannot be reached.
@@ -129,6 +139,7 @@ impl Client {
                     .await
                     .map_err(|error| Failure::Transient(error.to_string()))?;
                 client::Client::connect(&settings).await.map_err(|error| match error {
+                    // etcd rejects a wrong password with this code.
                     Error::Refused(status) if status.code() == tonic::Code::InvalidArgument => {
                         Failure::Denied(status.message().to_owned())
                     }

@@ -17,6 +17,7 @@ pub(crate) fn parse(text: &str) -> Result<String, String> {
     if text.starts_with("unix:") || text.starts_with("unixs:") {
         return Ok(text.to_owned());
     }
+    // `secrets::place` removes any credentials from the URL.
     let wrong = |message: &str| format!("endpoint {:?}: {message}", api::secrets::place(text));
     let (scheme, rest) = match text.split_once("://") {
         Some(("http", rest)) => ("http://", rest),
@@ -35,6 +36,7 @@ pub(crate) fn parse(text: &str) -> Result<String, String> {
 /// # Errors
 /// A file cannot be read.
 pub(crate) fn connection_settings(settings: &Settings) -> Result<client::Settings, String> {
+    // `self_signed` turns off the verification of the server's certificate.
     let files = tls::Settings {
         cert_file: settings.cert.clone(),
         key_file: settings.key.clone(),
@@ -43,6 +45,7 @@ pub(crate) fn connection_settings(settings: &Settings) -> Result<client::Setting
         ..tls::Settings::default()
     };
     let has_tls_settings = !files.is_empty() || files.trusted_ca_file.is_some() || files.self_signed;
+    // Whether an endpoint without a scheme uses TLS.
     let secure = has_tls_settings || settings.server_name.is_some() || !settings.insecure_transport;
     let tls = Tls::new(files).map_err(|error| error.to_string())?.speaking(&PROTOCOLS);
     let tls = match &settings.server_name {

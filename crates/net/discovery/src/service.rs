@@ -46,7 +46,8 @@ impl std::error::Error for Error {}
 /// `--initial-cluster` once all its members are registered. Waits without a limit for members, and for the
 /// service.
 ///
-/// A member that was registered before, with the same id, keeps its place.
+/// A member that was registered before, with the same id, keeps its place. `has_valid_urls` checks the URLs
+/// in the resulting list.
 ///
 /// # Errors
 /// The member cannot join.
@@ -54,15 +55,17 @@ pub async fn join(
     settings: &Settings,
     id: u64,
     own: &str,
-    is_good: impl Fn(&str) -> bool,
+    has_valid_urls: impl Fn(&str) -> bool,
 ) -> Result<String, Error> {
-    Joining::new(settings, id)?.join_and_log(own, is_good).await
+    Joining::new(settings, id)?.join_and_log(own, has_valid_urls).await
 }
 
+/// One member's attempt to join.
 pub(crate) struct Joining {
     client: Client,
     keys: Keys,
     own_key: String,
+    /// The token and the endpoints, for the log.
     service: (String, String),
     backoff: Backoff,
 }
@@ -87,10 +90,10 @@ impl Joining {
     pub(crate) async fn join_and_log(
         mut self,
         own: &str,
-        is_good: impl Fn(&str) -> bool,
+        has_valid_urls: impl Fn(&str) -> bool,
     ) -> Result<String, Error> {
         let joined = match self.join(own).await {
-            Ok(cluster) if !is_good(&cluster) => Err((cluster, Error::BadUrl)),
+            Ok(cluster) if !has_valid_urls(&cluster) => Err((cluster, Error::BadUrl)),
             Ok(cluster) => Ok(cluster),
             Err(error) => Err((String::new(), error)),
         };
@@ -219,6 +222,8 @@ impl Joining {
         }
     }
 
+    /// Watches for registrations until the cluster is complete. Returns false if a compaction has removed
+    /// events.
     async fn follow(&mut self, known: &mut Registration) -> Result<bool, Failure> {
         let mut watch = self.client.watch(&self.keys.members(), known.revision + 1).await?;
         while known.members.count() < known.size {

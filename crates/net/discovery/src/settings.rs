@@ -86,13 +86,13 @@ impl Settings {
         self.user.split(':').next().unwrap_or_default()
     }
 
-    /// The endpoints for logs.
+    /// The endpoints for logs, without any credentials in their URLs.
     pub fn shown_endpoints(&self) -> Vec<String> {
         self.endpoints.iter().map(|endpoint| api::secrets::place(endpoint)).collect()
     }
 }
 
-/// Prints the settings without the password and the token.
+/// Prints the settings without the password and `auth_token`.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hidden = |text: &str| if text.is_empty() { "" } else { "***" };

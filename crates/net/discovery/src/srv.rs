@@ -83,15 +83,17 @@ async fn cluster(
     let full = format!("_{service}._tcp.{domain}");
     let records = resolver.srv(&full).await.map_err(|failure| querying(failure.to_string()))?;
     let mut members = Vec::new();
-    let mut others = 0;
-    let mut wrong = None;
+    // The number of members that were given a number as their name.
+    let mut numbered = 0;
+    // The last error of a record. It is returned only if no record is usable.
+    let mut last_error = None;
     for record in records {
         let target = &record.target;
         let port = record.port;
         let address = match resolve(&record.host(), port).await {
             Ok(address) => address,
             Err(message) => {
-                wrong = Some(message);
+                last_error = Some(message);
                 continue;
             }
         };
@@ -100,14 +102,14 @@ async fn cluster(
         let member_name = match own {
             Some(_) if !name.is_empty() => name.to_owned(),
             _ => {
-                others += 1;
-                (others - 1).to_string()
+                numbered += 1;
+                (numbered - 1).to_string()
             }
         };
         let url = format!("{scheme}://{}", with_port(target, port));
         match own {
             Some(own) if own.scheme != scheme => {
-                wrong = Some(format!(
+                last_error = Some(format!(
                     "bootstrap at {url} from DNS for {service} has scheme mismatch with expected peer {}",
                     own.url
                 ));
@@ -115,7 +117,7 @@ async fn cluster(
             _ => members.push(format!("{member_name}={url}")),
         }
     }
-    match wrong {
+    match last_error {
         Some(message) if members.is_empty() => Err(querying(message)),
         _ => Ok(members),
     }

@@ -63,6 +63,7 @@ impl Cache {
 
     async fn lookup(self: &Arc<Self>, name: &str) -> io::Result<Vec<SocketAddr>> {
         let (last_good, lookup) = self.start(name);
+        // Waits for the result of a running lookup.
         let fresh = async |Lookup { mut outcome, .. }: Lookup| {
             let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
             let outcome =

@@ -20,6 +20,7 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
             return Ok(written.into_iter().map(|address| (address, port).into()).collect());
         }
     }
+    // A URL escapes the `%` before the zone of an IPv6 address, but the C library expects it plain.
     Ok((&*crate::zone::unescaped(host), port).to_socket_addrs()?.collect())
 }
 

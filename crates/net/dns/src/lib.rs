@@ -194,6 +194,7 @@ impl Resolver {
         for full in self.candidates(name) {
             match self.query_all::<Service>(&full).await {
                 Ok(mut records) => {
+                    // An invalid name was parsed as an empty one.
                     let is_host = |record: &Service| !record.target.is_empty();
                     if !records.iter().all(is_host) {
                         return Err(failed(None, Reason::Malformed));
@@ -243,6 +244,7 @@ impl Resolver {
         candidates.into_iter().filter(|name| name.len() <= MAX_NAME).collect()
     }
 
+    /// Queries one server after the other for a full name. The error has the server that failed last.
     async fn query_all<R: Record>(&self, name: &str) -> Result<Vec<R>, (Option<SocketAddr>, Reason)> {
         let mut last = (None, Reason::NotFound);
         for _ in 0..self.attempts {
@@ -319,6 +321,7 @@ async fn query<R: Record>(
     }
 }
 
+/// Encodes a query. None if the name is invalid.
 fn question(id: u16, name: &str, kind: TYPE, edns_payload: Option<u16>) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -340,6 +343,7 @@ enum DnsReply<R> {
     Whole(Result<Vec<R>, Reason>),
 }
 
+/// Parses a packet as the response to the query `id` for `name`.
 fn read<R: Record>(bytes: &[u8], id: u16, name: &str) -> DnsReply<R> {
     let Ok(packet) = Packet::parse(bytes) else {
         // A truncated packet may end within a record.

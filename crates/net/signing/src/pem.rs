@@ -70,6 +70,7 @@ const DASHES: &str = "-----";
 /// Finds the blocks of a file, in order.
 pub fn blocks(file: &[u8]) -> Vec<Block> {
     // Invalid bytes do not matter outside of blocks.
+    // `decode` also recognizes UTF-16 by its byte-order mark.
     let (text, ..) = encoding_rs::UTF_8.decode(file);
     let mut rest = &*text;
     let mut found = Vec::new();
@@ -81,8 +82,8 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
         }
         let Some((label, after)) = after.split_once(DASHES) else { break };
         // The label must be alone on its line. Otherwise the line ends are lost, and the file is rejected.
-        let is_line = after.trim_start_matches([' ', '\t']).starts_with(['\n', '\r']);
-        if label.contains(['\n', '\r']) || !is_line {
+        let is_alone_on_line = after.trim_start_matches([' ', '\t']).starts_with(['\n', '\r']);
+        if label.contains(['\n', '\r']) || !is_alone_on_line {
             continue;
         }
         let body = match after.split_once(&format!("-----END {label}-----")) {
@@ -92,13 +93,13 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
             }
             _ => None,
         };
-        let is_locked = body.is_some_and(|body| body.contains("ENCRYPTED"));
-        found.push(Block { kind: kind(label, is_locked), der: body.and_then(decode) });
+        let is_encrypted = body.is_some_and(|body| body.contains("ENCRYPTED"));
+        found.push(Block { kind: kind(label, is_encrypted), der: body.and_then(decode) });
     }
     found
 }
 
-fn kind(label: &str, is_locked: bool) -> Kind {
+fn kind(label: &str, is_encrypted: bool) -> Kind {
     match label {
         "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE" => Kind::Certificate,
         "ENCRYPTED PRIVATE KEY" => Kind::Locked,
@@ -108,7 +109,7 @@ fn kind(label: &str, is_locked: bool) -> Kind {
         "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => Kind::Request,
         _ if label.ends_with("PUBLIC KEY") => Kind::PublicKey,
         _ if label.ends_with("PRIVATE KEY") => {
-            if is_locked {
+            if is_encrypted {
                 Kind::Locked
             } else {
                 Kind::PrivateKey
@@ -150,13 +151,16 @@ pub fn explain(file: &[u8]) -> Option<&'static str> {
             "the file is a Java keystore. Convert it to PEM with `keytool -importkeystore -deststoretype \
              PKCS12`, then `openssl pkcs12 -nodes`",
         ),
-        // The encoding may have an indefinite length, so only the beginning is checked.
-        [0x30, ..] if starts(file, &[2, 1, 3, 0x30]) => Some(
+        // The encoding may have an indefinite length, so only the beginning is checked: the version 3 for
+        // PKCS #12, and the object identifier of signed data for PKCS #7.
+        [0x30, ..] if contents_start_with(file, &[2, 1, 3, 0x30]) => Some(
             "the file is PKCS #12 (.p12, .pfx), not PEM. Extract the certificates with `openssl pkcs12 -in \
              FILE -nokeys -out CERT-FILE`, and the key with `openssl pkcs12 -in FILE -nocerts -nodes -out \
              KEY-FILE`",
         ),
-        [0x30, ..] if starts(file, &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x02]) => {
+        [0x30, ..]
+            if contents_start_with(file, &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x02]) =>
+        {
             Some(PKCS7)
         }
         _ => None,
@@ -165,7 +169,7 @@ pub fn explain(file: &[u8]) -> Option<&'static str> {
 
 /// Whether the contents of the DER sequence in `file` begin with these bytes. Each possible size of its
 /// length field is tried.
-fn starts(file: &[u8], beginning: &[u8]) -> bool {
+fn contents_start_with(file: &[u8], beginning: &[u8]) -> bool {
     (2..=6).any(|place| file.get(place..).is_some_and(|rest| rest.starts_with(beginning)))
 }
 

@@ -34,6 +34,7 @@ impl fmt::Debug for PrivateKey {
 
 /// The library that signs.
 enum Signer {
+    /// An RSA key that ring accepts.
     Ring(RsaKeyPair),
     /// A key that ring rejects: below 2048 bits, above 4096, or with a small exponent.
     Rsa(Box<rsa::PrivateKey>),
@@ -77,7 +78,7 @@ impl PrivateKey {
         if !found.is_empty() {
             return Ok(found);
         }
-        const NONE: &str = "failed to find any PEM data in key input";
+        const NO_PEM_DATA: &str = "failed to find any PEM data in key input";
         let contents = match blocks.first() {
             // Go's message.
             Some(Block { kind: pem::Kind::Certificate, .. }) => {
@@ -88,13 +89,15 @@ impl PrivateKey {
                  the file to PEM with `ssh-keygen -p -m PEM -f COPY`"
                     .to_owned()
             }
-            Some(Block { kind, .. }) => format!("{NONE}: the file contains {kind}, but no private key"),
+            Some(Block { kind, .. }) => {
+                format!("{NO_PEM_DATA}: the file contains {kind}, but no private key")
+            }
             None => match pem::explain(file) {
-                Some(why) => format!("{NONE}: {why}"),
+                Some(why) => format!("{NO_PEM_DATA}: {why}"),
                 None if file.first() == Some(&SEQUENCE) => {
                     return Ok(vec![PrivateKey::read(file).map_err(KeyError::Unusable)]);
                 }
-                None => NONE.to_owned(),
+                None => NO_PEM_DATA.to_owned(),
             },
         };
         Err(KeyError::Missing(contents))
@@ -115,7 +118,7 @@ impl PrivateKey {
                 match der::id(id).as_str() {
                     "1.2.840.113549.1.1.1" => rsa(key),
                     "1.2.840.10045.2.1" => match der::children(key).ok_or(DAMAGED)?.as_slice() {
-                        [_, (OCTETS, secret), ..] => on_curve(algorithm.get(1), secret),
+                        [_, (OCTETS, secret), ..] => elliptic_curve_key(algorithm.get(1), secret),
                         _ => Err(DAMAGED.to_owned()),
                     },
                     "1.3.101.112" => ed25519(key),
@@ -132,12 +135,15 @@ impl PrivateKey {
             [(INTEGER, _), (OCTETS, secret), rest @ ..] => {
                 let parameters = rest.iter().find(|(tag, _)| *tag == CONTEXT_0);
                 let parameters = parameters.and_then(|(_, parameters)| der::inside(parameters));
-                on_curve(parameters.iter().flatten().next(), secret)
+                elliptic_curve_key(parameters.iter().flatten().next(), secret)
             }
+            // openssl's traditional format of a DSA key has exactly six integers.
             numbers if numbers.len() == 6 && numbers.iter().all(|(tag, _)| *tag == INTEGER) => {
                 Err(unsupported("a DSA key"))
             }
+            // PKCS #1.
             [(INTEGER, _), (INTEGER, _), (INTEGER, _), ..] => rsa(der),
+            // Encrypted PKCS #8.
             [(SEQUENCE, _), (OCTETS, _)] => Err(Locked.to_string()),
             _ => Err(DAMAGED.to_owned()),
         }
@@ -189,7 +195,7 @@ impl PrivateKey {
                     Hash::Sha384 => &RSA_PKCS1_SHA384,
                     Hash::Sha512 => &RSA_PKCS1_SHA512,
                 };
-                with_ring(key, encoding, message)
+                sign_with_ring(key, encoding, message)
             }
             (Signer::Ring(key), Algorithm::RsaPss(hash)) => {
                 let encoding: &'static dyn RsaEncoding = match hash {
@@ -197,7 +203,7 @@ impl PrivateKey {
                     Hash::Sha384 => &RSA_PSS_SHA384,
                     Hash::Sha512 => &RSA_PSS_SHA512,
                 };
-                with_ring(key, encoding, message)
+                sign_with_ring(key, encoding, message)
             }
             (Signer::Rsa(key), Algorithm::RsaPkcs1(hash)) => key.sign(hash.pkcs1(), &hash.of(message)).ok(),
             (Signer::Rsa(key), Algorithm::RsaPss(hash)) => {
@@ -220,7 +226,7 @@ impl PrivateKey {
     }
 }
 
-fn with_ring(key: &RsaKeyPair, encoding: &'static dyn RsaEncoding, message: &[u8]) -> Option<Vec<u8>> {
+fn sign_with_ring(key: &RsaKeyPair, encoding: &'static dyn RsaEncoding, message: &[u8]) -> Option<Vec<u8>> {
     let mut signature = vec![0; key.public().modulus_len()];
     key.sign(encoding, &SystemRandom::new(), message, &mut signature).ok()?;
     Some(signature)
@@ -234,8 +240,9 @@ fn unsupported(what: &str) -> String {
     )
 }
 
-/// A key on an elliptic curve. The public key in the file is not needed.
-fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, String> {
+/// Builds a key from the tag and contents of its curve parameters, and its secret scalar. The public key is
+/// derived, so the file need not have one.
+fn elliptic_curve_key(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, String> {
     let (tag, curve) = *curve.ok_or("the EC private key does not specify its curve")?;
     if tag == SEQUENCE {
         return Err("the private key has explicit curve parameters, but only named curves are supported. \
@@ -262,18 +269,18 @@ fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, St
     // Some programs omit leading zeros or add one.
     let secret = der::magnitude(secret);
     let mut number = vec![0; length];
-    let room = length.checked_sub(secret.len()).ok_or(DAMAGED)?;
-    number[room..].copy_from_slice(secret);
+    let padding = length.checked_sub(secret.len()).ok_or(DAMAGED)?;
+    number[padding..].copy_from_slice(secret);
     let (signer, bytes) = match kind {
         Kind::P256 => {
             let key = p256::SecretKey::from_slice(&number).map_err(|_| DAMAGED)?;
             let public = p256::Sec1Point::from(key.public_key()).as_bytes().to_vec();
-            (with_public(&ECDSA_P256_SHA256_ASN1_SIGNING, &number, &public)?, public)
+            (ring_ecdsa_signer(&ECDSA_P256_SHA256_ASN1_SIGNING, &number, &public)?, public)
         }
         Kind::P384 => {
             let key = p384::SecretKey::from_slice(&number).map_err(|_| DAMAGED)?;
             let public = p384::Sec1Point::from(key.public_key()).as_bytes().to_vec();
-            (with_public(&ECDSA_P384_SHA384_ASN1_SIGNING, &number, &public)?, public)
+            (ring_ecdsa_signer(&ECDSA_P384_SHA384_ASN1_SIGNING, &number, &public)?, public)
         }
         _ => {
             let key = p521::ecdsa::SigningKey::from_slice(&number).map_err(|_| DAMAGED)?;
@@ -284,7 +291,7 @@ fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, St
     Ok(PrivateKey { public: PublicKey { kind, bytes }, signer })
 }
 
-fn with_public(
+fn ring_ecdsa_signer(
     algorithm: &'static ring::signature::EcdsaSigningAlgorithm,
     secret: &[u8],
     public: &[u8],
@@ -321,16 +328,16 @@ fn rsa(pkcs1: &[u8]) -> Result<PrivateKey, String> {
     let public = PublicKey { kind: Kind::Rsa, bytes: public.to_der().map_err(|_| DAMAGED)? };
     let signer = match RsaKeyPair::from_der(pkcs1) {
         // ring notices damaged CRT exponents only when it signs.
-        Ok(key) if with_ring(&key, &RSA_PKCS1_SHA256, b"").is_some() => Signer::Ring(key),
+        Ok(key) if sign_with_ring(&key, &RSA_PKCS1_SHA256, b"").is_some() => Signer::Ring(key),
         _ => {
             let key = rsa::PrivateKey::from_pkcs1_der(pkcs1);
-            let odd = |_| {
+            let damaged_error = |_| {
                 format!(
                     "the RSA key of {bits} bits is damaged, or has unsupported parameters. Generate a new \
                      key"
                 )
             };
-            Signer::Rsa(Box::new(key.map_err(odd)?))
+            Signer::Rsa(Box::new(key.map_err(damaged_error)?))
         }
     };
     Ok(PrivateKey { public, signer })

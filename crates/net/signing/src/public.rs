@@ -78,7 +78,7 @@ impl Algorithm {
             "1.2.840.113549.1.1.11" => Algorithm::RsaPkcs1(Hash::Sha256),
             "1.2.840.113549.1.1.12" => Algorithm::RsaPkcs1(Hash::Sha384),
             "1.2.840.113549.1.1.13" => Algorithm::RsaPkcs1(Hash::Sha512),
-            "1.2.840.113549.1.1.10" => Algorithm::RsaPss(pss(values.get(1)?.1)?),
+            "1.2.840.113549.1.1.10" => Algorithm::RsaPss(pss_hash(values.get(1)?.1)?),
             "1.2.840.10045.4.3.2" => Algorithm::Ecdsa(Hash::Sha256),
             "1.2.840.10045.4.3.3" => Algorithm::Ecdsa(Hash::Sha384),
             "1.2.840.10045.4.3.4" => Algorithm::Ecdsa(Hash::Sha512),
@@ -89,7 +89,7 @@ impl Algorithm {
 }
 
 /// The hash of RSA-PSS parameters. The mask must use the same hash, and the salt must be as long.
-fn pss(parameters: &[u8]) -> Option<Hash> {
+fn pss_hash(parameters: &[u8]) -> Option<Hash> {
     const SALT: u8 = CONTEXT_0 + 2;
     let hash = |identifier: &[u8]| {
         let (OBJECT, id) = *der::children(identifier)?.first()? else { return None };
@@ -101,14 +101,15 @@ fn pss(parameters: &[u8]) -> Option<Hash> {
         }
     };
     let parameters = der::inside(parameters)?;
+    // The parameters are the hash of the message, the mask generation function, and the length of the salt.
     let [(CONTEXT_0, message), (_, mask), (SALT, salt), ..] = parameters.as_slice() else { return None };
     // The mask generation function has the hash as its parameter.
     let mask = der::values(der::take(&mut &**mask)?.contents)?.get(1)?.whole;
     let message = hash(message)?;
     let salt = der::inside(salt)?;
-    let is_usual = hash(mask)? == message
+    let is_supported = hash(mask)? == message
         && matches!(salt[..], [(INTEGER, &[length])] if usize::from(length) == message.length());
-    is_usual.then_some(message)
+    is_supported.then_some(message)
 }
 
 /// The name of an insecure or unknown algorithm, for messages.
@@ -198,10 +199,10 @@ impl PublicKey {
         let ring = |algorithm: &'static dyn VerificationAlgorithm| {
             UnparsedPublicKey::new(algorithm, &self.bytes).verify(message, signature).is_ok()
         };
-        let is_point = self.bytes.first() == Some(&UNCOMPRESSED);
+        let is_uncompressed_point = self.bytes.first() == Some(&UNCOMPRESSED);
         match (self.kind, algorithm) {
             (Kind::Rsa, Algorithm::RsaPkcs1(hash)) => {
-                self.has_signed_small(algorithm, message, signature).unwrap_or_else(|| {
+                self.verify_with_small_rsa_key(algorithm, message, signature).unwrap_or_else(|| {
                     ring(match hash {
                         Hash::Sha256 => &RSA_PKCS1_2048_8192_SHA256,
                         Hash::Sha384 => &RSA_PKCS1_2048_8192_SHA384,
@@ -210,7 +211,7 @@ impl PublicKey {
                 })
             }
             (Kind::Rsa, Algorithm::RsaPss(hash)) => {
-                self.has_signed_small(algorithm, message, signature).unwrap_or_else(|| {
+                self.verify_with_small_rsa_key(algorithm, message, signature).unwrap_or_else(|| {
                     ring(match hash {
                         Hash::Sha256 => &RSA_PSS_2048_8192_SHA256,
                         Hash::Sha384 => &RSA_PSS_2048_8192_SHA384,
@@ -228,7 +229,7 @@ impl PublicKey {
                 let verify = |(key, signature): (p256::ecdsa::VerifyingKey, _)| {
                     key.verify_prehash(&Sha512::digest(message), &signature).is_ok()
                 };
-                is_point && key.zip(signature).is_some_and(verify)
+                is_uncompressed_point && key.zip(signature).is_some_and(verify)
             }
             (Kind::P384, Algorithm::Ecdsa(Hash::Sha512)) => {
                 let key = p384::ecdsa::VerifyingKey::from_sec1_bytes(&self.bytes).ok();
@@ -236,7 +237,7 @@ impl PublicKey {
                 let verify = |(key, signature): (p384::ecdsa::VerifyingKey, _)| {
                     key.verify_prehash(&Sha512::digest(message), &signature).is_ok()
                 };
-                is_point && key.zip(signature).is_some_and(verify)
+                is_uncompressed_point && key.zip(signature).is_some_and(verify)
             }
             (Kind::P521, Algorithm::Ecdsa(hash)) => {
                 let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.bytes).ok();
@@ -244,7 +245,7 @@ impl PublicKey {
                 let verify = |(key, signature): (p521::ecdsa::VerifyingKey, _)| {
                     key.verify_prehash(&hash.of(message), &signature).is_ok()
                 };
-                is_point && key.zip(signature).is_some_and(verify)
+                is_uncompressed_point && key.zip(signature).is_some_and(verify)
             }
             (Kind::Ed25519, Algorithm::Ed25519) => ring(&ED25519),
             _ => false,
@@ -253,10 +254,15 @@ impl PublicKey {
 
     /// Verifies a signature with an RSA key that is too small for ring. `None` if the key is large enough for
     /// ring.
-    fn has_signed_small(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<bool> {
+    fn verify_with_small_rsa_key(
+        &self,
+        algorithm: Algorithm,
+        message: &[u8],
+        signature: &[u8],
+    ) -> Option<bool> {
         /// The encoded length of a key with 2048 bits and the usual exponent.
-        const LEAST_OF_RING: usize = 270;
-        if self.bytes.len() >= LEAST_OF_RING {
+        const RING_MIN_KEY_BYTES: usize = 270;
+        if self.bytes.len() >= RING_MIN_KEY_BYTES {
             return None;
         }
         // The library rejects keys below 1024 bits, as Go does.

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::names::Names;
 
 /// The time limit of one DNS lookup.
-const LOOKUP: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The hosts file, which is consulted before name servers.
 const HOSTS: &str = "/etc/hosts";
@@ -30,15 +30,15 @@ impl Resolver for System {
     async fn names(&self, address: IpAddr) -> Vec<String> {
         let reading =
             spawn_blocking(move || names_in(&fs::read_to_string(HOSTS).unwrap_or_default(), address));
-        let written = reading.await.unwrap_or_default();
-        if !written.is_empty() {
-            return written;
+        let from_hosts_file = reading.await.unwrap_or_default();
+        if !from_hosts_file.is_empty() {
+            return from_hosts_file;
         }
         // The system's resolver knows more sources, but returns one name only. Name servers return all.
         let system = spawn_blocking(move || dns_lookup::lookup_addr(&address).ok());
         let servers = dns::Resolver::system();
         let (system, servers) =
-            tokio::join!(timeout(LOOKUP, system), timeout(LOOKUP, servers.names(address)));
+            tokio::join!(timeout(LOOKUP_TIMEOUT, system), timeout(LOOKUP_TIMEOUT, servers.names(address)));
         let system = system.ok().and_then(Result::ok).flatten();
         // If the address has no name, the system's resolver returns the address itself.
         let system = system.filter(|name| name.parse::<IpAddr>().is_err());
@@ -46,7 +46,7 @@ impl Resolver for System {
     }
 
     async fn addresses(&self, name: &str) -> Vec<IpAddr> {
-        match timeout(LOOKUP, dns::lookup(name, 0)).await {
+        match timeout(LOOKUP_TIMEOUT, dns::lookup(name, 0)).await {
             Ok(Ok(found)) => found.iter().map(|address| address.ip().to_canonical()).collect(),
             _ => Vec::new(),
         }
@@ -83,17 +83,17 @@ pub(crate) async fn check(names: &Names, remote: IpAddr, resolver: &impl Resolve
         let valid: Vec<String> = names.addresses.iter().map(IpAddr::to_string).collect();
         return Err(format!("x509: certificate is valid for {}, not {remote}", valid.join(", ")));
     }
-    let (endings, whole): (Vec<&String>, Vec<&String>) =
+    let (wildcards, exact_names): (Vec<&String>, Vec<&String>) =
         names.hosts.iter().partition(|name| name.starts_with("*."));
-    for known in resolver.names(remote).await {
-        let known = known.strip_suffix('.').unwrap_or(&known).to_ascii_lowercase();
-        if endings.iter().any(|ending| known.ends_with(&ending[1..].to_ascii_lowercase()))
-            || whole.iter().any(|name| name.eq_ignore_ascii_case(&known))
+    for remote_name in resolver.names(remote).await {
+        let remote_name = remote_name.strip_suffix('.').unwrap_or(&remote_name).to_ascii_lowercase();
+        if wildcards.iter().any(|ending| remote_name.ends_with(&ending[1..].to_ascii_lowercase()))
+            || exact_names.iter().any(|name| name.eq_ignore_ascii_case(&remote_name))
         {
             return Ok(());
         }
     }
-    for name in whole {
+    for name in exact_names {
         if resolver.addresses(name).await.contains(&remote) {
             return Ok(());
         }
@@ -130,7 +130,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_is_for_the_addresses_and_names_in_it() {
-        let known = One(["a.example.org", "a.Other.example"], [10, 0, 0, 1].into());
+        let remote_name = One(["a.example.org", "a.Other.example"], [10, 0, 0, 1].into());
         let cases: [(&[&str], &[&str], &str, bool); 15] = [
             (&[], &[], "10.0.0.9", true),
             (&[], &["10.0.0.1", "10.0.0.2"], "10.0.0.2", true),
@@ -154,7 +154,7 @@ mod tests {
                 addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
                 ..Names::default()
             };
-            let result = check(&names, remote.parse().unwrap(), &known).await;
+            let result = check(&names, remote.parse().unwrap(), &remote_name).await;
             assert_eq!(result.is_ok(), good, "{names:?} from {remote}: {result:?}");
         }
     }

@@ -29,10 +29,14 @@ pub(crate) struct Certificate {
     pub(crate) not_before: i64,
     /// The last second of its validity.
     pub(crate) not_after: i64,
+    /// The subject's public key.
     pub(crate) key: PublicKey,
     pub(crate) signed: Signed,
+    /// The subject's alternative names.
     pub(crate) names: Names,
+    /// The name constraints: which names the certificates below this CA may have.
     pub(crate) constraints: Option<Constraints>,
+    /// Whether the certificate may act as a CA.
     pub(crate) ca_properties: CaProperties,
     /// The extended key usage. `None` allows any use.
     usages: Option<Usages>,
@@ -59,6 +63,8 @@ impl Certificate {
     /// # Errors
     /// The certificate is malformed. The message contains no part of the input.
     pub(crate) fn read(mut der: &[u8]) -> Result<Certificate, String> {
+        // `der::take` parses one DER value, and `der::values` a series of them. A value's `whole` includes
+        // its tag and length, and its `contents` do not.
         let all = der::take(&mut der).filter(|all| all.tag == SEQUENCE).ok_or(MALFORMED)?;
         let parts = der::values(all.contents).ok_or(MALFORMED)?;
         let [message, algorithm, signature] = parts.as_slice() else { return Err(MALFORMED.to_owned()) };
@@ -68,19 +74,20 @@ impl Certificate {
             Some((Value { tag: CONTEXT_0, contents: [INTEGER, 1, version], .. }, rest)) => (*version, rest),
             _ => (0, values.as_slice()),
         };
-        let [serial, inner, issuer, validity, subject, key, rest @ ..] = values else {
+        let [serial, inner_algorithm, issuer, validity, subject, key, rest @ ..] = values else {
             return Err(MALFORMED.to_owned());
         };
-        let tags = [serial, inner, issuer, validity, subject, key].map(|value| value.tag);
+        let tags = [serial, inner_algorithm, issuer, validity, subject, key].map(|value| value.tag);
         if tags != [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] || signature.tag != BITS {
             return Err(MALFORMED.to_owned());
         }
-        if inner.whole != algorithm.whole {
+        if inner_algorithm.whole != algorithm.whole {
             return Err("x509: inner and outer signature algorithm identifiers don't match".to_owned());
         }
         let times = der::values(validity.contents).ok_or(MALFORMED)?;
         let [not_before, not_after] = times.as_slice() else { return Err(MALFORMED.to_owned()) };
         let seconds = |time| seconds(time).ok_or("x509: malformed time");
+        // The extensions have the tag `[3]`.
         let extensions = rest.iter().find(|value| value.tag == CONTEXT_0 + 3).map(|value| value.contents);
         let Extensions { names, constraints, ca_properties, usages, critical } =
             Extensions::read(version, extensions.unwrap_or_default())?;
@@ -122,6 +129,8 @@ fn seconds(value: &Value<'_>) -> Option<i64> {
         let is_number = digits.iter().all(u8::is_ascii_digit);
         is_number.then(|| digits.iter().fold(0, |number, digit| number * 10 + i32::from(digit - b'0')))
     };
+    // `rest` is the position after the year, where five parts of two digits follow: month, day, hour, minute
+    // and second.
     let (year, rest) = match value.tag {
         0x17 => (number(0..2).map(|year| if year < 50 { 2000 + year } else { 1900 + year })?, 2),
         0x18 => (number(0..4)?, 4),
@@ -143,6 +152,7 @@ fn common_name(subject: &[u8]) -> Result<String, String> {
         for (_, part) in der::inside(set).filter(|_| tag == SET).ok_or(MALFORMED)? {
             let part = der::inside(part).ok_or(MALFORMED)?;
             let [(OBJECT, id), (tag, name)] = part.as_slice() else { return Err(MALFORMED.to_owned()) };
+            // This is the object identifier of the common name.
             if der::id(id) == "2.5.4.3" {
                 last = text(*tag, name).ok_or("x509: the common name is not a valid string")?;
             }

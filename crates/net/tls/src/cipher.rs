@@ -20,7 +20,7 @@ const SUITES: [(&str, &SupportedCipherSuite); 8] = [
 ];
 
 /// The suites of TLS 1.3. As in Go they are always enabled, whether they are listed or not.
-const ALWAYS: [&str; 3] =
+const TLS13_SUITES: [&str; 3] =
     ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
 /// Suites that Go supports and Cairn does not, because they are unsafe.
@@ -55,11 +55,11 @@ impl Ciphers {
     /// A name is unknown, which gives etcd's message, or a weak suite is listed without any supported suite
     /// of TLS 1.2.
     pub fn new(names: Vec<String>) -> Result<Ciphers, Error> {
-        let is_usable = names.iter().any(|name| SUITES.iter().any(|(known, _)| known == name));
+        let has_supported_suite = names.iter().any(|name| SUITES.iter().any(|(known, _)| known == name));
         for name in &names {
             let name = name.as_str();
             if WEAK.contains(&name) {
-                if is_usable {
+                if has_supported_suite {
                     continue;
                 }
                 return Err(Error::Settings(format!(
@@ -68,7 +68,7 @@ impl Ciphers {
                      AES-GCM or ChaCha20-Poly1305"
                 )));
             }
-            if !ALWAYS.contains(&name) && !SUITES.iter().any(|(known, _)| *known == name) {
+            if !TLS13_SUITES.contains(&name) && !SUITES.iter().any(|(known, _)| *known == name) {
                 return Err(Error::Settings(format!("unexpected TLS cipher suite {name:?}")));
             }
         }
@@ -90,6 +90,7 @@ impl Ciphers {
         &self.0
     }
 
+    /// Whether `suite` is enabled.
     pub(crate) fn allow(&self, suite: &SupportedCipherSuite) -> bool {
         self.0.is_empty()
             || suite.tls13().is_some()

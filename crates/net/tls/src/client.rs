@@ -24,12 +24,15 @@ use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 /// trusts the system's CAs.
 #[derive(Clone)]
 pub struct Client {
+    /// See [`Client::number`].
     number: u64,
+    /// The parsed files. Their method `now_or_before` returns the last version that could be read.
     credentials: Arc<Reloading<Credentials>>,
     revoked: Option<Arc<RevocationList>>,
     /// The name that servers' certificates must have, instead of the host's.
-    expected: Option<String>,
+    expected_name: Option<String>,
     gate: Option<Gate>,
+    /// The protocols that are offered by ALPN.
     protocols: &'static [&'static str],
 }
 
@@ -41,7 +44,7 @@ impl fmt::Debug for Client {
 
 impl Default for Client {
     fn default() -> Client {
-        Client::unread(Settings::default(), None)
+        Client::with_lazy_files(Settings::default(), None)
     }
 }
 
@@ -51,28 +54,30 @@ impl Client {
     /// # Errors
     /// The settings or one of the files are invalid.
     pub fn new(settings: Settings) -> Result<Client, Error> {
+        // Settings count as empty if they have no certificate and no key of their own.
         if !settings.is_empty() {
             settings.check()?;
         } else if settings.trusted_ca_file.is_none() {
             // The system's CAs are slow to read, and may never be needed.
-            return Ok(Client::unread(settings, None));
+            return Ok(Client::with_lazy_files(settings, None));
         } else if settings.self_signed {
+            // With self-signed certificates the CA file is never used, so it is validated here.
             material::trusted_cas(settings.trusted_ca_file.as_deref())?;
         }
         let revoked = RevocationList::of(&settings)?;
-        let client = Client::unread(settings, revoked);
+        let client = Client::with_lazy_files(settings, revoked);
         Ok(Client { credentials: client.credentials.loaded()?, ..client })
     }
 
-    /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be
-    /// pipes.
+    /// Offers these protocols (ALPN), the preferred one first. The new client shares the parsed files with
+    /// this one, so this also works if the files are pipes, which can be read only once.
     pub fn speaking(&self, protocols: &'static [&'static str]) -> Client {
         Client { number: next_number(), protocols, ..self.clone() }
     }
 
     /// Requires this name in servers' certificates, instead of the host's.
     pub fn expecting(self, name: String) -> Client {
-        Client { number: next_number(), expected: Some(name), ..self }
+        Client { number: next_number(), expected_name: Some(name), ..self }
     }
 
     /// Puts the connections that pass through [`Client::adopt`] behind a gate.
@@ -87,7 +92,7 @@ impl Client {
     }
 
     /// A client whose files are read only when it first needs them.
-    fn unread(settings: Settings, revoked: Option<Arc<RevocationList>>) -> Client {
+    fn with_lazy_files(settings: Settings, revoked: Option<Arc<RevocationList>>) -> Client {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
             &settings.key_file,
@@ -101,10 +106,18 @@ impl Client {
         .collect();
         let list = revoked.clone();
         let credentials = Reloading::new(files, move || Credentials::new(&settings, list.as_deref()));
-        Client { number: next_number(), credentials, revoked, expected: None, gate: None, protocols: &[] }
+        Client {
+            number: next_number(),
+            credentials,
+            revoked,
+            expected_name: None,
+            gate: None,
+            protocols: &[],
+        }
     }
 
-    /// See [`crate::Server::reload`].
+    /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system
+    /// that hangs.
     pub async fn reload(&self) {
         let list = OptionFuture::from(self.revoked.as_ref().map(|list| list.file.reload()));
         tokio::join!(self.credentials.reload(), list);
@@ -146,12 +159,13 @@ impl Client {
         self.reload().await;
         let credentials =
             self.credentials.now_or_before().map_err(|error| io::Error::other(error.to_string()))?;
-        let host = self.expected.as_deref().unwrap_or(host);
+        let host = self.expected_name.as_deref().unwrap_or(host);
         // Certificates list names without the trailing dot of a fully qualified name.
         let host = dns::without_zone(host.strip_suffix('.').unwrap_or(host));
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("invalid host name for TLS: {host:?}"))
         })?;
+        // rustls's errors cannot carry a text, so the verifier stores its reason for a refusal in this slot.
         let why = RefusalSlot::default();
         let mut config = credentials.config(why.clone()).map_err(io::Error::other)?;
         config.alpn_protocols = self.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -162,13 +176,14 @@ impl Client {
 }
 
 fn next_number() -> u64 {
-    static NUMBERS: AtomicU64 = AtomicU64::new(0);
-    NUMBERS.fetch_add(1, Ordering::Relaxed)
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)
 }
 
 /// The contents of a client's files.
 struct Credentials {
     files: CertificateFiles,
+    /// If signing with the key is unsafe, the reason.
     weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
@@ -198,6 +213,7 @@ impl Credentials {
             pair: pair.map(|pair| Arc::new(SingleCertAndKey::from(pair))),
             rules: rules.map(Arc::new),
         };
+        // Build a configuration once, so that invalid settings fail now and not at a handshake.
         credentials.config(RefusalSlot::default()).map_err(|error| Error::Settings(error.to_string()))?;
         Ok(credentials)
     }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The shortest time between two warnings that connections wait.
-const WARN_AGAIN: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The most connections that may be open at a time. Clones share the limit, so that it holds for several
 /// listeners together. Further connections wait in the system's backlog until others close.
@@ -16,7 +16,7 @@ pub struct ConnectionLimit {
     shared: Arc<Semaphore>,
     /// Extra permits that only the listeners with this clone may use.
     reserved: Option<Arc<Semaphore>>,
-    warned: Arc<Mutex<Option<Instant>>>,
+    last_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Permission for one connection while it is open. The default is for a connection without a limit.
@@ -28,7 +28,7 @@ pub struct Permit(
 impl ConnectionLimit {
     /// A limit of `most` connections.
     pub fn new(most: usize) -> ConnectionLimit {
-        ConnectionLimit { shared: semaphore(most), reserved: None, warned: Arc::default() }
+        ConnectionLimit { shared: semaphore(most), reserved: None, last_warning: Arc::default() }
     }
 
     /// A clone that shares this limit, and also has `more` permits that are reserved for its own listeners.
@@ -38,6 +38,7 @@ impl ConnectionLimit {
 
     /// Waits until one more connection is allowed.
     pub(crate) async fn admit(&self) -> Permit {
+        // Reserved permits are used first. Without any, both attempts go to the shared semaphore.
         let reserved = self.reserved.as_ref().unwrap_or(&self.shared);
         for semaphore in [reserved, &self.shared] {
             if let Ok(held) = Arc::clone(semaphore).try_acquire_owned() {
@@ -53,9 +54,9 @@ impl ConnectionLimit {
     }
 
     fn warn(&self) {
-        let mut warned = self.warned.lock();
-        if warned.is_none_or(|at| at.elapsed() >= WARN_AGAIN) {
-            *warned = Some(Instant::now());
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
             tracing::warn!(
                 "reached the connection limit, which follows from the limit of open files; new connections \
                  wait until others close. To allow more, raise `ulimit -n` or LimitNOFILE and restart"

@@ -14,11 +14,13 @@ use tokio::time::sleep;
 use crate::server::HANDSHAKE_RECORD;
 use crate::{Acceptor, Socket};
 
-/// The protocols that Cairn's commands offer. No server chooses the second one, which only marks the command.
+/// The protocols that Cairn's commands offer. No server selects `/cairn-command`: it only identifies the
+/// client as such a command.
 pub const COMMAND_PROTOCOLS: [&str; 2] = ["h2", "/cairn-command"];
 
 /// Marks a command of Cairn in HTTP/2, as the value of `SETTINGS_MAX_HEADER_LIST_SIZE`. The settings are all
-/// that a client sends before the server's greeting, and hyper cannot send a setting of another kind.
+/// that a client sends before the server's own SETTINGS frame, and hyper cannot send a setting of another
+/// kind.
 pub const COMMAND_HEADER_LIST_SIZE: u32 = 0xCA12;
 
 /// How often a connection is checked for more bytes, and for its end.
@@ -38,6 +40,7 @@ impl Hello<'_> {
     /// The ClientHello in the first bytes of a connection. `None` unless they begin with the header of a
     /// handshake record.
     pub(crate) fn of(head: &[u8]) -> Option<Hello<'_>> {
+        // A record's header has its type, two bytes of version, and its length.
         let [HANDSHAKE_RECORD, _, _, high, low, bytes @ ..] = head else { return None };
         let length = usize::from(u16::from_be_bytes([*high, *low]));
         Some(Hello { bytes, is_whole: bytes.len() >= length || head.len() == HEAD })
@@ -64,6 +67,7 @@ impl Acceptor {
     /// # Errors
     /// The client has closed the connection.
     pub async fn for_early_client(&self, socket: &Socket) -> io::Result<Acceptor> {
+        // Without TLS, or if the handshake has been prepared or done already, there is nothing to decide.
         if !self.awaits_hello() {
             return Ok(self.clone());
         }

@@ -77,20 +77,20 @@ impl CertificateFiles {
         };
         let own = self.own.iter().map(|(file, chain)| first(file, false, chain.iter().collect()));
         let trusted = self.trusted.iter().map(|(file, all)| {
-            first(file, true, all.iter().filter(|ca| self.is_needed(ca, all, now)).collect())
+            first(file, true, all.iter().filter(|ca| self.expiry_matters(ca, all, now)).collect())
         });
         own.chain(trusted).flatten().collect()
     }
 
     /// Whether the expiry of a CA in a bundle matters. It does not if the bundle has a renewal with the same
-    /// key. Nor does it if the CA has expired, the bundle has a valid CA, and the expired one has not signed
-    /// this side's own chain.
-    fn is_needed(&self, ca: &Certificate, bundle: &[Certificate], now: i64) -> bool {
+    /// key. It also does not matter if the CA is obsolete: it has expired already, the bundle has another CA
+    /// that has not, and it has signed no certificate of this side's own chain.
+    fn expiry_matters(&self, ca: &Certificate, bundle: &[Certificate], now: i64) -> bool {
         let is_renewed = bundle.iter().any(|other| other.is_same_as(ca) && other.not_after > ca.not_after);
-        let is_left_over = ca.not_after < now && bundle.iter().any(|other| other.not_after >= now);
+        let is_obsolete = ca.not_after < now && bundle.iter().any(|other| other.not_after >= now);
         let mut own = self.own.iter().flat_map(|(_, chain)| chain);
         !is_renewed
-            && (!is_left_over || own.any(|own| own.issuer == ca.subject && own.is_signed_by(ca).is_ok()))
+            && (!is_obsolete || own.any(|own| own.issuer == ca.subject && own.is_signed_by(ca).is_ok()))
     }
 }
 

@@ -107,6 +107,7 @@ impl Extensions {
             // Basic constraints: `CA:TRUE` and a number, both optional.
             "2.5.29.19" => {
                 let mut values = der::children(value).ok_or_else(malformed)?.into_iter().peekable();
+                // Tag 1 is a boolean.
                 let is_ca = values.next_if(|(tag, _)| *tag == 1).is_some_and(|(_, flag)| flag != [0]);
                 self.ca_properties.ca_flag = if is_ca { CaFlag::True } else { CaFlag::False };
                 self.ca_properties.path_length = match values.next() {

@@ -42,6 +42,8 @@ fn check_identifiers(der: &[u8]) {
         let text = der::id(value.contents);
         let arcs: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
         let Ok([first, second, rest @ ..]) = arcs.as_deref() else { continue };
+        // Encode the text again, in base 128 with the first two arcs combined. That must give the original
+        // bytes.
         let mut encoded = Vec::new();
         for arc in [first * 40 + second].iter().chain(rest) {
             let high = (1..10).rev().map(|place| arc >> (7 * place)).filter(|digits| *digits != 0);

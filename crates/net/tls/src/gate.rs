@@ -30,6 +30,7 @@ pub struct Gate(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     traffic: Traffic,
+    /// How many connections have been put behind the gate. Each gets the next number.
     connections: u64,
     /// The tasks that last read and wrote, by connection.
     wakers: HashMap<(u64, Direction), Waker>,

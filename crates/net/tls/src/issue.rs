@@ -69,6 +69,7 @@ impl Signer<'_> {
         replace: bool,
         record: impl FnOnce(Issued) -> Result<(), Error>,
     ) -> Result<Vec<PathBuf>, Error> {
+        // `files[0]` is the certificate, and `files[1]` the key.
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
         // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore
         // case.
@@ -77,20 +78,20 @@ impl Signer<'_> {
             let message = "this name is reserved for the CA, which is created with the first certificate: choose another name";
             return Err(Error::content(&files[0], message));
         }
-        if let Some(there) = files.iter().find(|file| !replace && file.exists()) {
-            return Err(Error::file(there, io::ErrorKind::AlreadyExists.into()));
+        if let Some(existing) = files.iter().find(|file| !replace && file.exists()) {
+            return Err(Error::file(existing, io::ErrorKind::AlreadyExists.into()));
         }
-        let wrong = |error: rcgen::Error| Error::content(&files[0], error.to_string());
+        let generation_error = |error: rcgen::Error| Error::content(&files[0], error.to_string());
         let (hosts, common_name) = match holder {
             Holder::Server(hosts) | Holder::Peer(hosts) => (hosts, None),
             Holder::Client(user) => (&[][..], Some(user)),
         };
-        let mut params = CertificateParams::new(hosts).map_err(wrong)?;
+        let mut params = CertificateParams::new(hosts).map_err(generation_error)?;
         params.distinguished_name = match common_name {
-            Some(user) => named(DnType::CommonName, user),
+            Some(user) => name_with(DnType::CommonName, user),
             // A member gets no common name: it also presents its certificate as a client, and would then
             // authenticate as that user.
-            None => named(DnType::OrganizationName, "Cairn"),
+            None => name_with(DnType::OrganizationName, "Cairn"),
         };
         set_validity(&mut params, Duration::days(self.days.into()));
         params.use_authority_key_identifier_extension = true;
@@ -100,14 +101,14 @@ impl Signer<'_> {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         fs::create_dir_all(dir).map_err(|error| Error::file(dir, error))?;
-        let (issuer, mut made) = load_or_create_ca(self.ca_dir, holder)?;
-        let key = KeyPair::generate().map_err(wrong)?;
-        let certificate = params.signed_by(&key, &issuer).map_err(wrong)?;
+        let (issuer, mut created_files) = load_or_create_ca(self.ca_dir, holder)?;
+        let key = KeyPair::generate().map_err(generation_error)?;
+        let certificate = params.signed_by(&key, &issuer).map_err(generation_error)?;
         record(Issued(Certificate::read(certificate.der()).map_err(Error::Settings)?))?;
         write(&files[1], &key.serialize_pem(), 0o600, replace)?;
         write(&files[0], &certificate.pem(), 0o644, replace)?;
-        made.extend(files);
-        Ok(made)
+        created_files.extend(files);
+        Ok(created_files)
     }
 }
 
@@ -147,34 +148,35 @@ fn load_or_create_ca(
 ) -> Result<(Issuer<'static, KeyPair>, Vec<PathBuf>), Error> {
     let (file, common_name) = holder.ca_names();
     let files = [dir.join(format!("{file}.crt")), dir.join(format!("{file}.key"))];
-    let wrong = |error: rcgen::Error| Error::content(&files[1], error.to_string());
+    let generation_error = |error: rcgen::Error| Error::content(&files[1], error.to_string());
     let mut params = CertificateParams::default();
-    params.distinguished_name = named(DnType::CommonName, common_name);
+    params.distinguished_name = name_with(DnType::CommonName, common_name);
     set_validity(&mut params, CA_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if files.iter().any(|file| file.exists()) {
-        // Fails unless both are there and belong together.
+        // Loading fails unless both the certificate and the key exist and match.
         let (pair, _) = material::pair(&files[0], &files[1])?;
-        // While a CA is being replaced, the file has two CAs. The one that matches the key signs.
+        // While a CA is being replaced, its file has two certificates. `material::pair` puts the one that
+        // matches the key first, and that one signs.
         let name = pair.cert.first().and_then(|der| Some(Certificate::read(der).ok()?.common_name));
         let Some(name) = name.as_ref().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {
             let message = "this CA was not created by Cairn for this kind of certificate. Choose another \
                          directory, or issue the certificate with the tool that created the CA";
             return Err(Error::content(&files[0], message));
         };
-        params.distinguished_name = named(DnType::CommonName, name);
+        params.distinguished_name = name_with(DnType::CommonName, name);
         let pem = fs::read_to_string(&files[1]).map_err(|error| Error::file(&files[1], error))?;
-        return Ok((Issuer::new(params, KeyPair::from_pem(&pem).map_err(wrong)?), Vec::new()));
+        return Ok((Issuer::new(params, KeyPair::from_pem(&pem).map_err(generation_error)?), Vec::new()));
     }
-    let key = KeyPair::generate().map_err(wrong)?;
-    let certificate = params.self_signed(&key).map_err(wrong)?;
+    let key = KeyPair::generate().map_err(generation_error)?;
+    let certificate = params.self_signed(&key).map_err(generation_error)?;
     write(&files[1], &key.serialize_pem(), 0o600, false)?;
     write(&files[0], &certificate.pem(), 0o644, false)?;
     Ok((Issuer::new(params, key), files.into()))
 }
 
-fn named(kind: DnType, name: &str) -> DistinguishedName {
+fn name_with(kind: DnType, name: &str) -> DistinguishedName {
     let mut whole = DistinguishedName::new();
     whole.push(kind, name);
     whole
@@ -213,8 +215,8 @@ mod tests {
         let dir = folder.path().join("certs");
         let signer = Signer { ca_dir: &dir, days: 1 };
         let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let names = |made: Vec<PathBuf>| -> Vec<String> {
-            made.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect()
+        let names = |created_files: Vec<PathBuf>| -> Vec<String> {
+            created_files.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect()
         };
         let server = names(signer.issue(&dir, "server", Holder::Server(&hosts), false, |_| Ok(())).unwrap());
         assert_eq!(server, ["ca.crt", "ca.key", "server.crt", "server.key"]);

@@ -39,6 +39,7 @@ pub struct Issued(pub(crate) Certificate);
 impl Issued {
     /// The readable certificates of a file.
     pub fn in_file(file: &Path) -> Vec<Issued> {
+        // An unreadable file and unreadable certificates are skipped.
         material::certificates(file).into_iter().flatten().flatten().map(Issued).collect()
     }
 

@@ -35,8 +35,9 @@ pub(crate) fn has_signed(
     let Some((_, algorithm, curve)) = SCHEMES.into_iter().find(|(known, ..)| *known == scheme) else {
         return false;
     };
-    let is_old = matches!(algorithm, Algorithm::RsaPkcs1(_)) || curve.is_some_and(|curve| curve != key.kind);
-    !(is_tls13 && is_old) && key.has_signed(algorithm, message, signature)
+    let is_forbidden_in_tls13 =
+        matches!(algorithm, Algorithm::RsaPkcs1(_)) || curve.is_some_and(|curve| curve != key.kind);
+    !(is_tls13 && is_forbidden_in_tls13) && key.has_signed(algorithm, message, signature)
 }
 
 /// A private key for rustls.
@@ -52,6 +53,7 @@ impl Key {
 impl SigningKey for Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         let mut usable = SCHEMES.into_iter().filter(|(scheme, ..)| offered.contains(scheme));
+        // `can` checks that the key's type, curve and size support the algorithm.
         let (scheme, algorithm, _) = usable.find(|(_, algorithm, _)| self.0.can(*algorithm))?;
         Some(Box::new(Signing { key: Arc::clone(&self.0), scheme, algorithm }))
     }

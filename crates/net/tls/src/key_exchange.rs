@@ -1,4 +1,5 @@
-//! The key exchanges. The first is the hybrid post-quantum X25519MLKEM768, which Go, and so etcd, prefers.
+//! The key exchange groups of TLS. The preferred one is the hybrid post-quantum X25519MLKEM768, which Go, and
+//! so etcd, prefers.
 //!
 //! rustls has it only with aws-lc, which needs more than a C compiler on some platforms. Here ML-KEM comes
 //! from the `ml-kem` crate and X25519 from ring. Each share and the secret are the ML-KEM part followed by
@@ -35,10 +36,10 @@ impl SupportedKxGroup for X25519MlKem768 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let classical = X25519.start()?;
         let mut seed = Seed::default();
-        random(&mut seed)?;
+        fill_random(&mut seed)?;
         let key = DecapsulationKey::from_seed(seed);
         let share = [&key.encapsulation_key().to_bytes()[..], classical.pub_key()].concat();
-        Ok(Box::new(Started { key, classical, share }))
+        Ok(Box::new(ClientExchange { key, classical, share }))
     }
 
     /// The server's side.
@@ -46,10 +47,11 @@ impl SupportedKxGroup for X25519MlKem768 {
         let (key, classical) = share.split_last_chunk::<X25519_BYTES>().ok_or(INVALID)?;
         let key = EncapsulationKey::new_from_slice(key).map_err(|_| INVALID)?;
         let classical = X25519.start_and_complete(classical)?;
-        // `ml-kem`'s randomized method needs a generator that cannot fail. Passing it checked random bytes is
+        // `ml-kem`'s randomized method needs a generator that cannot fail. So the random bytes are drawn
+        // here, where a failure can be returned, and passed to the deterministic method. The result is
         // equivalent.
         let mut message = B32::default();
-        random(&mut message)?;
+        fill_random(&mut message)?;
         let (ciphertext, secret) = key.encapsulate_deterministic(&message);
         Ok(CompletedKeyExchange {
             group: self.name(),
@@ -71,18 +73,18 @@ impl SupportedKxGroup for X25519MlKem768 {
     }
 }
 
-fn random(bytes: &mut [u8]) -> Result<(), Error> {
+fn fill_random(bytes: &mut [u8]) -> Result<(), Error> {
     getrandom::fill(bytes).map_err(|_| Error::FailedToGetRandomBytes)
 }
 
 /// A client's exchange that waits for the server's share.
-struct Started {
+struct ClientExchange {
     key: DecapsulationKey,
     classical: Box<dyn ActiveKeyExchange>,
     share: Vec<u8>,
 }
 
-impl ActiveKeyExchange for Started {
+impl ActiveKeyExchange for ClientExchange {
     fn complete(self: Box<Self>, share: &[u8]) -> Result<SharedSecret, Error> {
         let (ciphertext, classical) = share.split_last_chunk::<X25519_BYTES>().ok_or(INVALID)?;
         let secret = self.key.decapsulate(&Ciphertext::try_from(ciphertext).map_err(|_| INVALID)?);

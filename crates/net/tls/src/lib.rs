@@ -1,9 +1,10 @@
 //! TLS for clients and for peers, on TCP and on Unix sockets.
 //!
 //! [`Settings`] hold one family of etcd's flags (`--cert-file` and so on, or `--peer-cert-file` and so on). A
-//! [`Server`] does the handshake on accepted connections, a [`Client`] on outgoing ones. A *pair* is a
-//! certificate with its private key. Both read their files again when these have changed, so a certificate
-//! can be renewed without a restart.
+//! [`Server`] does the handshake on accepted connections, a [`Client`] on outgoing ones. A *gate* is a switch
+//! with which `cairn dev` stalls or breaks connections, to simulate faults. A *pair* is a certificate with
+//! its private key. Servers and clients read their files again when these have changed, so a certificate can
+//! be renewed without a restart.
 //!
 //! | side | checks |
 //! |---|---|

@@ -35,6 +35,7 @@ pub struct Listener {
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
+    /// A thread that responds to probes on this port until [`Listener::listen`] is called.
     not_ready_handler: Option<NotReadyHandler>,
 }
 
@@ -65,8 +66,9 @@ impl Listener {
         Listener { bound: Bound::Tcp(listener), acceptor, limit: None, gate: None, not_ready_handler: None }
     }
 
-    /// Listens at a path. A file that a crashed process has left there is removed, and the new one when this
-    /// is dropped. The file has the permissions of any new file, and they decide who may connect.
+    /// Listens at a path. A socket file that a crashed process has left there is removed first. The new
+    /// socket file is removed when the listener is dropped. The file has the permissions of any new file, and
+    /// they decide who may connect.
     ///
     /// # Errors
     /// Another process listens there, another file is there, or the socket cannot be created.
@@ -99,8 +101,9 @@ impl Listener {
         Listener { gate: Some(gate), ..self }
     }
 
-    /// Until [`Listener::listen`] is called, responds to probes, and to Cairn's [`INQUIRY`] for why the
-    /// process does not serve, with `reason`. The connections of other clients wait.
+    /// Starts a thread that serves the port until [`Listener::listen`] is called. It responds to health
+    /// probes, and to the request with which Cairn's commands query why the process does not serve yet
+    /// ([`INQUIRY`]). `reason` returns the text for these responses. The connections of other clients wait.
     ///
     /// # Errors
     /// There are too many open files or threads.
@@ -109,14 +112,14 @@ impl Listener {
             Bound::Tcp(listener) => Bound::Tcp(listener.try_clone()?),
             Bound::Unix(listener, _) => Bound::Unix(listener.try_clone()?, None),
         };
-        let second = Listener {
+        let handler_listener = Listener {
             bound,
             acceptor: self.acceptor.clone(),
             limit: self.limit.clone(),
             gate: None,
             not_ready_handler: None,
         };
-        Ok(Listener { not_ready_handler: Some(NotReadyHandler::open(second, reason)?), ..self })
+        Ok(Listener { not_ready_handler: Some(NotReadyHandler::open(handler_listener, reason)?), ..self })
     }
 
     /// A second handle of the socket, with which another server can use the port until this listener starts.
@@ -144,6 +147,7 @@ impl Listener {
     /// # Errors
     /// The runtime cannot register it.
     pub fn listen(self) -> io::Result<Listening> {
+        // Stopping the handler returns the connections that it has accepted but not served.
         let early = Mutex::new(
             self.not_ready_handler.map(|mut not_ready_handler| not_ready_handler.close()).unwrap_or_default(),
         );
@@ -180,9 +184,13 @@ enum AsyncBound {
 }
 
 impl Listening {
-    /// Accepts connections until `stopping` completes, and passes each to `take`. Failures are logged and
-    /// retried with backoff.
-    pub async fn accept_each(self, stopping: impl Future<Output = ()>, mut take: impl FnMut(Incoming)) {
+    /// Accepts connections until `stopping` completes, and passes each to `on_connection`. Failures are
+    /// logged and retried with backoff.
+    pub async fn accept_each(
+        self,
+        stopping: impl Future<Output = ()>,
+        mut on_connection: impl FnMut(Incoming),
+    ) {
         let mut stopping = std::pin::pin!(stopping);
         let mut backoff = ACCEPT_BACKOFF;
         loop {
@@ -190,7 +198,7 @@ impl Listening {
                 accepted = self.accept() => match accepted {
                     Ok(incoming) => {
                         backoff.reset();
-                        take(incoming);
+                        on_connection(incoming);
                     }
                     Err(error) => {
                         // Most likely there are no file descriptors left.
@@ -266,8 +274,8 @@ impl Incoming {
                 // Higher layers already gather small writes, so Nagle's algorithm would only delay them.
                 let _ = stream.set_nodelay(true);
                 // If setting the keep-alive fails, the system's defaults apply.
-                let alive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
-                let _ = SockRef::from(&stream).set_tcp_keepalive(&alive);
+                let keepalive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
+                let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
                 Socket::Tcp(tokio::net::TcpStream::from_std(stream)?, Some(remote), self.permit)
             }
             StdStream::Unix(stream) => Socket::Unix(tokio::net::UnixStream::from_std(stream)?, self.permit),

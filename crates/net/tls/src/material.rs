@@ -44,12 +44,14 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
     if !found.is_empty() {
         return Ok(found);
     }
+    // A file without PEM blocks may be a single certificate in DER.
     if file.first() == Some(&SEQUENCE)
         && let Ok(certificate) = Certificate::read(&file)
     {
         return Ok(vec![Ok(certificate)]);
     }
-    const NONE: &str = "tls: failed to find any PEM data in certificate input";
+    const NO_PEM_DATA: &str = "tls: failed to find any PEM data in certificate input";
+    // `Kind::Locked` is an encrypted private key.
     let is_key = |block: &Block| matches!(block.kind, Kind::PrivateKey | Kind::Locked);
     Err(Error::content(
         path,
@@ -66,7 +68,7 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
                     "tls: failed to find certificate PEM data in certificate input: the file contains {kind}"
                 )
             }
-            _ => pem::explain(&file).map_or(NONE.to_owned(), |why| format!("{NONE}: {why}")),
+            _ => pem::explain(&file).map_or(NO_PEM_DATA.to_owned(), |why| format!("{NO_PEM_DATA}: {why}")),
         },
     ))
 }
@@ -94,20 +96,24 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option
         chain.push(certificate.map_err(unreadable)?);
     }
     let mut failure = None;
-    let secrets =
+    let private_keys =
         PrivateKey::read_all(&read(key)?).map_err(|why| Error::content(key, format!("tls: {why}")))?;
-    for secret in secrets {
-        match secret {
-            Ok(secret) => {
-                if let Some(place) = chain.iter().position(|certificate| certificate.key == *secret.public())
+    for private_key in private_keys {
+        match private_key {
+            Ok(private_key) => {
+                if let Some(place) =
+                    chain.iter().position(|certificate| certificate.key == *private_key.public())
                 {
-                    if let Some(weakness) = secret.weakness() {
+                    if let Some(weakness) = private_key.weakness() {
                         tracing::warn!(path = %key.display(), "{weakness}");
                     }
-                    let weakness = secret.weakness().map(|why| format!("{}: {why}", key.display()));
+                    let weakness = private_key.weakness().map(|why| format!("{}: {why}", key.display()));
                     chain[..=place].rotate_right(1);
                     let chain = chain.into_iter().map(|certificate| certificate.der).collect();
-                    return Ok((Arc::new(CertifiedKey::new(chain, Arc::new(Key::new(secret)))), weakness));
+                    return Ok((
+                        Arc::new(CertifiedKey::new(chain, Arc::new(Key::new(private_key)))),
+                        weakness,
+                    ));
                 }
                 failure.get_or_insert("tls: private key does not match public key".to_owned());
             }
@@ -142,8 +148,8 @@ pub(crate) fn trusted_cas(file: Option<&Path>) -> Result<Trust, Error> {
 /// The system's CAs, found as Go finds them: those of the first bundle file that has any, and those of all
 /// folders.
 fn system_roots() -> Vec<Certificate> {
-    let named = std::env::var_os("SSL_CERT_FILE");
-    let files = named.iter().map(Path::new).chain(SYSTEM_ROOTS.map(Path::new));
+    let file_from_env = std::env::var_os("SSL_CERT_FILE");
+    let files = file_from_env.iter().map(Path::new).chain(SYSTEM_ROOTS.map(Path::new));
     let read = files.filter_map(|file| certificates(file).ok());
     let mut read = read.map(|found| found.into_iter().flatten().collect::<Vec<Certificate>>());
     let mut roots = read.find(|certificates| !certificates.is_empty()).unwrap_or_default();
@@ -159,9 +165,9 @@ fn system_roots() -> Vec<Certificate> {
 fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
     let mut known: HashSet<Vec<u8>> = roots.iter().map(|root| root.der.to_vec()).collect();
     // Skip symbolic links within the folder, which are only further names for its files.
-    let is_other_name = |path: &Path| fs::read_link(path).is_ok_and(|to| to.components().count() == 1);
+    let is_local_symlink = |path: &Path| fs::read_link(path).is_ok_and(|to| to.components().count() == 1);
     let files = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    for file in files.filter(|path| !is_other_name(path)).filter_map(|path| fs::read(path).ok()) {
+    for file in files.filter(|path| !is_local_symlink(path)).filter_map(|path| fs::read(path).ok()) {
         let blocks = pem::blocks(&file).into_iter().filter(|block| block.kind == Kind::Certificate);
         for der in blocks.filter_map(|block| block.der) {
             if !known.contains(&der)
@@ -209,14 +215,16 @@ impl Revoked {
 
 /// The serial numbers of a revocation list of version 1 or 2. None if it is malformed.
 fn serials(list: Value<'_>) -> Option<Vec<Vec<u8>>> {
-    const TIMES: [u8; 2] = [0x17, 0x18];
+    const TIME_TAGS: [u8; 2] = [0x17, 0x18];
     let values = der::inside(list.contents).filter(|_| list.tag == SEQUENCE)?;
     let [(SEQUENCE, signed), (SEQUENCE, _), (BITS, _)] = values.as_slice() else { return None };
     let signed = der::inside(signed)?;
     // The version field is absent in version 1.
     let signed = signed.strip_prefix(&[(INTEGER, &[1][..])]).unwrap_or(&signed);
-    let [(SEQUENCE, _), (SEQUENCE, _), (this, _), rest @ ..] = signed else { return None };
-    let rest = if rest.first().is_some_and(|(tag, _)| TIMES.contains(tag)) { &rest[1..] } else { rest };
+    // The signature algorithm, the issuer and `thisUpdate` come first. Then follow, each optional:
+    // `nextUpdate`, the revoked certificates, and extensions.
+    let [(SEQUENCE, _), (SEQUENCE, _), (this_update_tag, _), rest @ ..] = signed else { return None };
+    let rest = if rest.first().is_some_and(|(tag, _)| TIME_TAGS.contains(tag)) { &rest[1..] } else { rest };
     let revoked = match rest {
         [(SEQUENCE, revoked)] | [(SEQUENCE, revoked), (CONTEXT_0, _)] => der::inside(revoked)?,
         [] | [(CONTEXT_0, _)] => Vec::new(),
@@ -226,5 +234,5 @@ fn serials(list: Value<'_>) -> Option<Vec<Vec<u8>>> {
         (INTEGER, serial) if tag == SEQUENCE => Some(magnitude(serial).to_vec()),
         _ => None,
     };
-    TIMES.contains(this).then(|| revoked.into_iter().map(serial).collect())?
+    TIME_TAGS.contains(this_update_tag).then(|| revoked.into_iter().map(serial).collect())?
 }

@@ -38,8 +38,8 @@ impl Names {
                 MAILBOX => names.mailboxes.push(text(name)?),
                 URI => names.uris.push(text(name)?),
                 ADDRESS => {
-                    let four = <[u8; 4]>::try_from(name).map(IpAddr::from);
-                    let any = four.or_else(|_| <[u8; 16]>::try_from(name).map(IpAddr::from));
+                    let ipv4 = <[u8; 4]>::try_from(name).map(IpAddr::from);
+                    let any = ipv4.or_else(|_| <[u8; 16]>::try_from(name).map(IpAddr::from));
                     names.addresses.push(any.map_err(|_| "x509: cannot parse an IP address")?);
                 }
                 _ => {}
@@ -140,7 +140,7 @@ impl Constraints {
         let uris = names.uris.iter().map(|name| Name::Uri(name));
         let addresses = names.addresses.iter().map(|address| Name::Address(*address));
         for name in hosts.chain(mailboxes).chain(uris).chain(addresses) {
-            // A list applies only to names of the kinds that it has.
+            // The permitted subtrees restrict a name only if at least one of them is of that name's kind.
             let mut same_kind = self.permitted.iter().filter_map(|tree| name.is_in(tree, false)).peekable();
             if same_kind.peek().is_some() && !same_kind.any(|is_in| is_in) {
                 return Err(format!("{name:?} is not permitted by any constraint"));
@@ -162,25 +162,26 @@ enum Name<'a> {
 }
 
 impl Name<'_> {
-    /// Whether the name is in a subtree; `None` if the subtree is for another kind of name. `is_excluding`
-    /// marks an excluded subtree, in which an invalid or possibly matching name counts as included.
+    /// Whether the name is in a subtree; `None` if the subtree is for another kind of name. `is_excluding` is
+    /// true if the subtree is one that the CA excludes. Invalid names, and wildcards that could match, then
+    /// count as inside it, so that they are refused.
     fn is_in(&self, tree: &Subtree, is_excluding: bool) -> Option<bool> {
         match (self, tree) {
             (Name::Host(name), Subtree::Host(tree)) => {
                 // The wildcard `*.a.b` also covers `x.a.b`, so it is excluded if that name is.
-                let stands_for_one = || {
+                let wildcard_covers_excluded = || {
                     let (Some(ending), Some((_, rest))) = (name.strip_prefix("*."), tree.split_once('.'))
                     else {
                         return false;
                     };
                     ending.eq_ignore_ascii_case(rest)
                 };
-                Some(is_below(name, tree) || is_excluding && stands_for_one())
+                Some(is_below(name, tree) || is_excluding && wildcard_covers_excluded())
             }
             (Name::Mailbox(name), Subtree::Mailbox(tree)) => {
                 Some(match (name.rsplit_once('@'), tree.rsplit_once('@')) {
-                    (Some((local, domain)), Some((other, at))) => {
-                        local == other && domain.eq_ignore_ascii_case(at)
+                    (Some((local, domain)), Some((tree_local, tree_domain))) => {
+                        local == tree_local && domain.eq_ignore_ascii_case(tree_domain)
                     }
                     (Some((_, domain)), None) => is_below(domain, tree),
                     // An invalid mailbox is never permitted and always excluded.
@@ -189,6 +190,7 @@ impl Name<'_> {
             }
             (Name::Uri(uri), Subtree::Uri(tree)) => {
                 let host = uri.parse::<http::Uri>().ok().and_then(|uri| uri.host().map(str::to_owned));
+                // URI constraints are domains, so a URI whose host is an IP address counts as invalid.
                 let host = host.filter(|host| !host.starts_with('[') && host.parse::<IpAddr>().is_err());
                 Some(host.map_or(is_excluding, |host| is_below(&host, tree)))
             }

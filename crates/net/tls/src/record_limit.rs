@@ -26,9 +26,9 @@ use rustls::{SupportedCipherSuite, Tls12CipherSuite};
 
 /// The suites of rustls in its order of preference, those of TLS 1.2 without a limit.
 pub(crate) static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
-    LazyLock::new(|| ring::DEFAULT_CIPHER_SUITES.iter().copied().map(lifted).collect());
+    LazyLock::new(|| ring::DEFAULT_CIPHER_SUITES.iter().copied().map(without_record_limit).collect());
 
-fn lifted(suite: SupportedCipherSuite) -> SupportedCipherSuite {
+fn without_record_limit(suite: SupportedCipherSuite) -> SupportedCipherSuite {
     let SupportedCipherSuite::Tls12(limited) = suite else { return suite };
     let common = CipherSuiteCommon { confidentiality_limit: u64::MAX, ..limited.common };
     // rustls needs a static reference. This runs once for each suite.

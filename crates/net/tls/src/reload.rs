@@ -22,16 +22,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// contents and of its inode.
 type Stamp = (u64, u64, (i64, i64), (i64, i64));
 
-type Read<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
+type ReadFiles<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-/// The channel that requests a check from the thread. The thread drops each request's sender after a check
-/// that began later, which wakes the requester.
+/// The channel that requests a check from the thread. A request is the sender of a oneshot channel. The
+/// thread drops it once it has completed a check that began after the request, and that wakes the requester.
 type Requests = mpsc::Sender<oneshot::Sender<()>>;
 
 /// A value that is made from files.
 pub(crate) struct Reloading<T> {
     files: Vec<PathBuf>,
-    read: Read<T>,
+    read: ReadFiles<T>,
     /// Never held during a call to the file system.
     state: Mutex<State<T>>,
 }
@@ -40,11 +40,13 @@ struct State<T> {
     /// The versions of the files that were read last; none for a missing file.
     stamps: Option<Vec<Option<Stamp>>>,
     /// The last value that could be read.
-    good: Option<Arc<T>>,
+    last_good: Option<Arc<T>>,
+    /// The error of the last read, if it has failed.
     failure: Option<Arc<Error>>,
     /// When the last check began, and whether it still runs.
     checked: Instant,
     is_checking: bool,
+    /// The channel to the checking thread, once that has been started.
     thread: Option<Requests>,
 }
 
@@ -63,7 +65,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     ) -> Arc<Self> {
         let checked = Instant::now();
         let state =
-            State { stamps: None, good: None, failure: None, checked, is_checking: false, thread: None };
+            State { stamps: None, last_good: None, failure: None, checked, is_checking: false, thread: None };
         Arc::new(Reloading { files, read: Box::new(read), state: Mutex::new(state) })
     }
 
@@ -71,15 +73,17 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// before the first check.
     pub(crate) fn loaded(self: Arc<Self>) -> Result<Arc<Self>, Error> {
         let stamps = self.stamps();
-        let good = (self.read)()?;
+        let last_good = (self.read)()?;
         self.state.lock().stamps = Some(stamps);
-        self.state.lock().good = Some(Arc::new(good));
+        self.state.lock().last_good = Some(Arc::new(last_good));
         Ok(self)
     }
 
     /// Begins to read the files in the background. [`Self::reload`] then waits for this first read only up to
     /// [`CHECK_TIMEOUT`], and not indefinitely.
     pub(crate) fn loading(self: Arc<Self>) -> Arc<Self> {
+        // With `stamps` set, callers wait only for a limited time. An empty list matches no files, so the
+        // check still reads them.
         self.state.lock().stamps = Some(Vec::new());
         self.request_check();
         self
@@ -97,8 +101,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// The result of the last check.
     pub(crate) fn now(&self) -> Result<Arc<T>, Arc<Error>> {
         let state = self.state.lock();
-        match (&state.failure, &state.good) {
-            (None, Some(good)) => Ok(Arc::clone(good)),
+        match (&state.failure, &state.last_good) {
+            (None, Some(last_good)) => Ok(Arc::clone(last_good)),
             (Some(failure), _) => Err(Arc::clone(failure)),
             (None, None) => Err(Arc::new(Error::Settings("the TLS files have not been read yet".to_owned()))),
         }
@@ -110,8 +114,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// # Errors
     /// The files could never be read.
     pub(crate) fn now_or_before(&self) -> Result<Arc<T>, Arc<Error>> {
-        let good = self.state.lock().good.clone();
-        good.map_or_else(|| self.now(), Ok)
+        let last_good = self.state.lock().last_good.clone();
+        last_good.map_or_else(|| self.now(), Ok)
     }
 
     /// Waits until the value reflects the current files, unless the file system hangs.
@@ -128,6 +132,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let (request, checked) = oneshot::channel();
         let limit = {
             let mut state = self.state.lock();
+            // Before the first read there is no value to fall back on, so the caller waits without a limit.
             let limit = if state.stamps.is_some() { state.time_left()? } else { Duration::MAX };
             let thread = state.thread.take().or_else(|| self.start_thread());
             state.thread = thread.filter(|thread| thread.send(request).is_ok());
@@ -146,6 +151,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let (sender, requests) = mpsc::channel();
         let serve = move || {
             while let (Ok(_first), Some(this)) = (requests.recv(), this.upgrade()) {
+                // One check serves all requests that wait. They are dropped after it.
                 let _others: Vec<_> = requests.try_iter().collect();
                 this.check();
             }
@@ -169,15 +175,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         if !is_same || matches!(state.failure.as_deref(), Some(Error::File { .. })) {
             match MutexGuard::unlocked(&mut state, &self.read) {
                 Ok(value) => {
-                    if state.good.is_some() {
+                    if state.last_good.is_some() {
                         let files = Vec::from_iter(self.files.iter().map(|file| file.to_string_lossy()));
                         tracing::info!(files = files.join(","), "reloaded TLS files");
                     }
-                    (state.good, state.failure) = (Some(Arc::new(value)), None);
+                    (state.last_good, state.failure) = (Some(Arc::new(value)), None);
                 }
+                // The failure of these unchanged files was logged already.
                 Err(error) if is_same => state.failure = Some(Arc::new(error)),
                 Err(error) => {
-                    let what = if state.good.is_some() {
+                    let what = if state.last_good.is_some() {
                         "failed to re-read TLS files"
                     } else {
                         "failed to read TLS files"

@@ -19,9 +19,9 @@ use crate::reload::Reloading;
 use crate::trust::Refusal;
 use crate::{Error, Settings, Socket};
 
-/// The interval of a list's thread. Each round requests a check of the file, and the next round acts on the
-/// result.
-const ROUND: Duration = Duration::from_secs(1);
+/// The interval of a list's thread. Each time, the thread asks for the file to be reloaded in the background,
+/// and applies the last list that was loaded. So a change takes effect within two intervals.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A revocation list, and the open connections that are checked against it.
 pub(crate) struct RevocationList {
@@ -41,7 +41,7 @@ impl RevocationList {
         let weak = Arc::downgrade(&list);
         let rounds = move || {
             while weak.upgrade().map(|list| list.enforce()).is_some() {
-                std::thread::sleep(ROUND);
+                std::thread::sleep(CHECK_INTERVAL);
             }
         };
         match std::thread::Builder::new().name("tls-revocation".to_owned()).spawn(rounds) {
@@ -81,9 +81,12 @@ pub(crate) enum Half {
 /// Whether a certificate of the other side of one connection is revoked.
 #[derive(Debug, Default)]
 pub struct Revocation {
+    /// The serial numbers of the chain that the other side has presented.
     serials: Vec<Vec<u8>>,
     remote: Option<SocketAddr>,
+    /// The error message, which is set once a certificate is revoked.
     reason: OnceLock<String>,
+    /// The tasks that last read and wrote, indexed by [`Half`].
     tasks: [AtomicWaker; 2],
 }
 
@@ -104,6 +107,7 @@ impl Revocation {
         let Some(serial) = self.serials.iter().find(|serial| revoked.has(serial)) else { return false };
         let error = self.reason.get_or_init(|| Refusal::Revoked(serial.clone()).to_string());
         self.tasks.iter().for_each(AtomicWaker::wake);
+        // A client on a Unix socket has no address, and is logged as `@`, as in Go.
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         tracing::warn!("remote-addr" = remote, error, "closed a connection whose certificate was revoked");
         true

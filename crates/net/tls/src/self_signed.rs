@@ -35,19 +35,19 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Settings,
         // The directory is private, because it holds a key.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(|error| Error::file(dir, error))?;
-        let made = |error: rcgen::Error| {
+        let generation_error = |error: rcgen::Error| {
             Error::content(dir, format!("cannot generate a self-signed certificate: {error}"))
         };
-        let secret = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(made)?;
+        let private_key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(generation_error)?;
         let params = params(hosts, years).map_err(|message| Error::content(dir, message))?;
         tracing::warn!(
             "certificate-validity-bound-not-after" = %params.not_after,
             "automatically generate certificates"
         );
-        let shown = params.self_signed(&secret).map_err(made)?;
+        let shown = params.self_signed(&private_key).map_err(generation_error)?;
         write(&cert, &shown.pem(), 0o644)?;
         tracing::info!(path = %cert.display(), "created cert file");
-        write(&key, &secret.serialize_pem(), 0o600)?;
+        write(&key, &private_key.serialize_pem(), 0o600)?;
         tracing::info!(path = %key.display(), "created key file");
     }
     Ok(Settings {
@@ -66,9 +66,9 @@ fn params(hosts: &[String], years: u64) -> Result<CertificateParams, String> {
     let length = u32::try_from(years).ok().and_then(|years| YEAR.checked_mul(years));
     let end = length.and_then(|length| now.checked_add(length));
     // The end of the year 9999, the latest that a certificate can have.
-    const LAST: i64 = 253_402_300_799;
+    const LATEST_EXPIRY: i64 = 253_402_300_799;
     let end = end.and_then(|end| end.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|end| end.as_secs());
-    let end = end.and_then(|end| i64::try_from(end).ok()).filter(|end| *end <= LAST);
+    let end = end.and_then(|end| i64::try_from(end).ok()).filter(|end| *end <= LATEST_EXPIRY);
     let end =
         end.ok_or("the certificate would expire after the year 9999; lower --self-signed-cert-validity")?;
     params.not_before = OffsetDateTime::from(now);

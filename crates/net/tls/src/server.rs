@@ -28,9 +28,10 @@ use crate::verify::{ClientVerifier, RefusalSlot, Rules};
 use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
 /// The time limit of a handshake (etcd's figure).
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may be silent while it reads the last message (the figure of Go's gRPC).
+/// How long [`close`] waits for more bytes from the client before it closes the socket (the figure of Go's
+/// gRPC).
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TIMED_OUT: &str = "TLS handshake timed out";
@@ -40,11 +41,12 @@ pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 
 /// Does the handshake on accepted connections. Clones share their state.
 #[derive(Clone)]
-pub struct Server(Arc<Inner>, Option<Early>);
+pub struct Server(Arc<Inner>, Option<EarlyHandshake>);
 
-/// The override in a [`Server`] clone for one connection that has arrived before the process serves.
+/// Special handling for one connection that has arrived before the process serves, such as a health probe. It
+/// is stored in a clone of the [`Server`] that is used only for that connection.
 #[derive(Clone)]
-enum Early {
+enum EarlyHandshake {
     /// The handshake offers only HTTP/1.1.
     Http1,
     /// The handshake is done, and this is its result.
@@ -52,11 +54,13 @@ enum Early {
 }
 
 struct Inner {
+    /// The parsed files. Their method `now_or_before` returns the last version that could be read.
     credentials: Arc<Reloading<Credentials>>,
     revoked: Option<Arc<RevocationList>>,
-    /// The pair of `--client-cert-file`. A server does not present it, but a restart needs it, so its errors
-    /// are reported too.
+    /// The pair of `--client-cert-file`. A server does not present this pair, but the process cannot restart
+    /// if it is invalid. So it is reloaded too, only to report its errors.
     client_pair: Option<Arc<Reloading<()>>>,
+    /// Whether a client must connect from an address that its certificate names.
     check_addresses: bool,
 }
 
@@ -78,6 +82,7 @@ pub struct Rejection {
 impl Rejection {
     /// Logs the rejection, with `message` as the message.
     pub fn log(&self, message: &str) {
+        // A client on a Unix socket has no address, and is logged as `@`, as in Go.
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         // Load balancers and Kubernetes probe a port every few seconds without sending anything.
         if self.why.to_ascii_lowercase().ends_with("eof") {
@@ -194,7 +199,7 @@ impl Server {
     /// The certificate is missing or refused, or the handshake fails or times out. The connection is closed.
     pub async fn accept(&self, socket: Socket) -> Result<Stream, Rejection> {
         let remote = socket.remote();
-        timeout(HANDSHAKE, self.handshake(socket, remote))
+        timeout(HANDSHAKE_TIMEOUT, self.handshake(socket, remote))
             .await
             .unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
             .map_err(|why| Rejection { remote, why })
@@ -211,10 +216,11 @@ impl Server {
         let start = read_hello(socket).await?;
         self.reload().await;
         let credentials = self.0.credentials.now_or_before().map_err(|error| error.to_string())?;
+        // rustls's errors cannot carry a text, so the verifier stores its reason for a refusal in this slot.
         let why = RefusalSlot::default();
         let offered = start.client_hello().named_groups().unwrap_or_default();
         let mut config = credentials.config(offered, why.clone()).map_err(|error| error.to_string())?;
-        if let Some(Early::Http1) = self.1 {
+        if let Some(EarlyHandshake::Http1) = self.1 {
             config.alpn_protocols = vec![b"http/1.1".into()];
         }
         let accepting = start.into_stream(Arc::new(config)).into_fallible();
@@ -252,12 +258,13 @@ async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
 }
 
 /// Closes a connection after the client had time to read the last message. If unread bytes were left when it
-/// is closed, the system would reset the connection, and the client would lose that message. A client that
-/// still sends is still reading, so the caller must limit the total time.
+/// is closed, the system would reset the connection, and the client would lose that message. So this discards
+/// what the client sends, until the client closes or is silent for [`CLOSE_TIMEOUT`]. A client that keeps
+/// sending prolongs the wait, so the caller must limit the total time.
 pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
-    const MOST: u64 = 64 * 1024;
+    const MAX_DRAINED_BYTES: u64 = 64 * 1024;
     if let Ok(Ok(())) = timeout(CLOSE_TIMEOUT, connection.shutdown()).await {
-        let mut rest = connection.take(MOST);
+        let mut rest = connection.take(MAX_DRAINED_BYTES);
         let mut ignored = vec![0; 4096];
         while let Ok(Ok(1..)) = timeout(CLOSE_TIMEOUT, rest.read(&mut ignored)).await {}
     }
@@ -266,6 +273,7 @@ pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
 /// The contents of a server's files.
 struct Credentials {
     files: CertificateFiles,
+    /// If signing with the key is unsafe, the reason.
     weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
@@ -298,13 +306,15 @@ impl Credentials {
             rules: rules.map(Arc::new),
             ticket_keys: Ticketer::new().map_err(|error| Error::Settings(error.to_string()))?,
         };
+        // Build a configuration once, so that invalid settings fail now and not at a handshake.
         credentials
             .config(&[], RefusalSlot::default())
             .map_err(|error| Error::Settings(error.to_string()))?;
         Ok(credentials)
     }
 
-    /// The configuration of one connection. If its client is refused, the reason is in `why`.
+    /// The configuration of one connection, whose client has `offered` these key exchange groups. If its
+    /// client is refused, the reason is in `why`.
     fn config(&self, offered: &[NamedGroup], why: RefusalSlot) -> Result<ServerConfig, rustls::Error> {
         let kx_groups = key_exchange::for_client(offered);
         let provider = CryptoProvider { kx_groups, ..CryptoProvider::clone(&self.provider) };
@@ -318,7 +328,7 @@ impl Credentials {
         let mut config = builder.with_cert_resolver(Arc::clone(&self.pair) as _);
         config.alpn_protocols.clone_from(&self.protocols);
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = Arc::new(Tickets { keys: Arc::clone(&self.ticket_keys), clients });
+        config.ticketer = Arc::new(Tickets { keys: Arc::clone(&self.ticket_keys), client_verifier: clients });
         config.send_tls13_tickets = 1;
         Ok(config)
     }
@@ -346,7 +356,7 @@ impl Acceptor {
 
     /// The same acceptor, whose handshakes choose HTTP/1.1.
     pub(crate) fn for_http1(&self) -> Acceptor {
-        let tls = self.tls.clone().map(|server| Server(server.0, Some(Early::Http1)));
+        let tls = self.tls.clone().map(|server| Server(server.0, Some(EarlyHandshake::Http1)));
         Acceptor { plain: self.plain, tls }
     }
 
@@ -359,9 +369,10 @@ impl Acceptor {
     /// It must be given another handle of the same socket.
     pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
         match self.tls {
-            Some(server) if stream.is_secure() => {
-                Acceptor::tls(Server(server.0, Some(Early::Established(Arc::new(Some(stream).into())))))
-            }
+            Some(server) if stream.is_secure() => Acceptor::tls(Server(
+                server.0,
+                Some(EarlyHandshake::Established(Arc::new(Some(stream).into()))),
+            )),
             _ => self,
         }
     }
@@ -396,14 +407,16 @@ impl Acceptor {
     /// As [`Server::accept`].
     pub async fn accept(&self, socket: Socket) -> Result<Stream, Rejection> {
         let Some(server) = &self.tls else { return Ok(Stream::Plain(socket)) };
-        if let Some(Early::Established(stream)) = &server.1
+        if let Some(EarlyHandshake::Established(stream)) = &server.1
             && let Some(Stream::Tls(mut stream, revocation)) = stream.lock().take()
         {
+            // The handshake was done early on another handle of this socket. Continue that session on the
+            // given handle.
             *stream.get_mut().0 = socket;
             return Ok(Stream::Tls(stream, revocation));
         }
         // Wait for the first byte before setting up TLS, so that a silent client costs little.
-        let why = match timeout(HANDSHAKE, socket.peek()).await {
+        let why = match timeout(HANDSHAKE_TIMEOUT, socket.peek()).await {
             Ok(Ok(Some(first))) if self.plain && first != HANDSHAKE_RECORD => {
                 return Ok(Stream::Plain(socket));
             }

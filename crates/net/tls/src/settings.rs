@@ -142,6 +142,7 @@ impl Settings {
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         #[expect(deprecated, reason = "it lacks the post-quantum key exchange, which is added below")]
         let mut provider = rustls::crypto::ring::default_provider();
+        // These are rustls's suites, without its limit on the records of a TLS 1.2 connection.
         provider.cipher_suites.clone_from(&crate::record_limit::SUITES);
         provider.cipher_suites.retain(|suite| self.ciphers.allow(suite));
         provider.kx_groups = crate::key_exchange::GROUPS.to_vec();

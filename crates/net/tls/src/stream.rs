@@ -18,7 +18,8 @@ use crate::connection_limit::Permit;
 use crate::gate::Gated;
 use crate::revocation::{Half, Revocation, RevocationList};
 
-/// A connection without TLS.
+/// A connection without TLS. Its [`Permit`] counts it against the limit of open connections until it is
+/// dropped.
 #[derive(Debug)]
 pub enum Socket {
     /// A TCP connection. The remote address is stored, because the system forgets it once the connection is
@@ -57,18 +58,22 @@ impl Socket {
     /// A second handle of the connection, without its permit and its gate.
     pub(crate) fn share(&self) -> io::Result<Socket> {
         Ok(match self {
-            Socket::Tcp(stream, remote, _) => {
-                Socket::Tcp(TcpStream::from_std(duplicate(stream.as_fd())?)?, *remote, Permit::default())
-            }
-            Socket::Unix(stream, _) => UnixStream::from_std(duplicate(stream.as_fd())?)?.into(),
+            Socket::Tcp(stream, remote, _) => Socket::Tcp(
+                TcpStream::from_std(duplicate_descriptor(stream.as_fd())?)?,
+                *remote,
+                Permit::default(),
+            ),
+            Socket::Unix(stream, _) => UnixStream::from_std(duplicate_descriptor(stream.as_fd())?)?.into(),
             Socket::Gated(gated) => gated.socket.share()?,
         })
     }
 
+    /// Registers the socket with the current runtime, by replacing it with a duplicate of its file
+    /// descriptor.
     fn reregister(&mut self) -> io::Result<()> {
         match self {
-            Socket::Tcp(stream, ..) => *stream = TcpStream::from_std(duplicate(stream.as_fd())?)?,
-            Socket::Unix(stream, _) => *stream = UnixStream::from_std(duplicate(stream.as_fd())?)?,
+            Socket::Tcp(stream, ..) => *stream = TcpStream::from_std(duplicate_descriptor(stream.as_fd())?)?,
+            Socket::Unix(stream, _) => *stream = UnixStream::from_std(duplicate_descriptor(stream.as_fd())?)?,
             Socket::Gated(gated) => gated.socket.reregister()?,
         }
         Ok(())
@@ -101,7 +106,7 @@ impl Socket {
     }
 }
 
-fn duplicate<T: From<OwnedFd>>(socket: BorrowedFd<'_>) -> io::Result<T> {
+fn duplicate_descriptor<T: From<OwnedFd>>(socket: BorrowedFd<'_>) -> io::Result<T> {
     socket.try_clone_to_owned().map(T::from)
 }
 
@@ -120,6 +125,8 @@ pub enum Stream {
 }
 
 impl Stream {
+    /// Wraps a TLS connection after its handshake. With a `list`, the connection is watched for the
+    /// revocation of its certificate.
     pub(crate) fn secure(stream: TlsStream<Socket>, list: Option<&RevocationList>) -> Stream {
         let revocation = list.map(|list| list.watch(&stream));
         Stream::Tls(Box::new(stream), revocation)

@@ -20,7 +20,7 @@ const MAX_SESSION: usize = 16 << 10;
 pub(crate) struct Tickets {
     pub(crate) keys: Arc<dyn ProducesTickets>,
     /// The verifier of the client's chain; `None` if clients need no certificate.
-    pub(crate) clients: Option<Arc<ClientVerifier>>,
+    pub(crate) client_verifier: Option<Arc<ClientVerifier>>,
 }
 
 impl ProducesTickets for Tickets {
@@ -33,7 +33,13 @@ impl ProducesTickets for Tickets {
     }
 
     fn encrypt(&self, state: &[u8]) -> Option<Vec<u8>> {
-        let chain = self.clients.as_ref().map(|clients| clients.accepted()).unwrap_or_default();
+        let chain = self
+            .client_verifier
+            .as_ref()
+            .map(|client_verifier| client_verifier.accepted())
+            .unwrap_or_default();
+        // The format: the number of certificates, each certificate after its 16-bit length, and then rustls's
+        // state.
         let mut session = vec![u8::try_from(chain.len()).ok()?];
         for certificate in chain {
             session.extend(u16::try_from(certificate.len()).ok()?.to_be_bytes());
@@ -53,9 +59,9 @@ impl ProducesTickets for Tickets {
             chain.push(CertificateDer::from(certificate));
             rest = after;
         }
-        if let Some(clients) = &self.clients {
+        if let Some(client_verifier) = &self.client_verifier {
             let (presented, others) = chain.split_first()?;
-            clients.accept(presented, others, UnixTime::now()).ok()?;
+            client_verifier.accept(presented, others, UnixTime::now()).ok()?;
         }
         Some(rest.to_vec())
     }

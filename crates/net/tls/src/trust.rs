@@ -19,18 +19,20 @@ use crate::names::Names;
 
 /// The most signatures that are verified for one certificate, so that no client can waste CPU time (Go's
 /// figure).
-const MOST_SIGNATURES: usize = 100;
+const MAX_SIGNATURE_CHECKS: usize = 100;
 
 /// The trusted certificates.
 #[derive(Debug)]
 pub(crate) struct Trust {
     pub(crate) roots: Vec<Certificate>,
+    /// A cache of the signatures that were found valid.
     verified: VerifiedSignatures,
 }
 
 /// Why a certificate is refused. The texts are Go's if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
+    /// The certificate cannot be parsed, for this reason.
     Unreadable(String),
     /// The certificate has a critical extension that is not understood, with this ID.
     Critical(String),
@@ -74,8 +76,11 @@ impl fmt::Display for Refusal {
                 f.write_str("x509: certificate has expired or is not yet valid: it has expired")
             }
             Refusal::Unknown(None) => f.write_str("x509: certificate signed by unknown authority"),
-            Refusal::Unknown(Some(hint)) => {
-                write!(f, "x509: certificate signed by unknown authority (possibly because of: {hint})")
+            Refusal::Unknown(Some(issuer_refusal)) => {
+                write!(
+                    f,
+                    "x509: certificate signed by unknown authority (possibly because of: {issuer_refusal})"
+                )
             }
             Refusal::IssuerNotCa(why) => {
                 write!(
@@ -163,7 +168,7 @@ impl Trust {
             use_,
             now,
             signatures: 0,
-            hint: None,
+            issuer_refusal: None,
             refusal: None,
         };
         let is_trusted_itself = self.roots.iter().any(|root| root.der == presented.der);
@@ -172,10 +177,10 @@ impl Trust {
         } else {
             search.extend_chain(&mut vec![&presented])
         };
-        match (is_trusted, search.refusal, search.hint) {
+        match (is_trusted, search.refusal, search.issuer_refusal) {
             (true, ..) => Ok(presented),
             (false, Some(refusal), _) => Err(refusal),
-            (false, None, hint) => Err(Refusal::Unknown(hint.map(Box::new))),
+            (false, None, issuer_refusal) => Err(Refusal::Unknown(issuer_refusal.map(Box::new))),
         }
     }
 }
@@ -190,7 +195,7 @@ struct Search<'a> {
     /// The number of signatures that were verified so far.
     signatures: usize,
     /// Why the first issuer was refused.
-    hint: Option<Refusal>,
+    issuer_refusal: Option<Refusal>,
     /// Why the first complete chain was refused.
     refusal: Option<Refusal>,
 }
@@ -207,7 +212,7 @@ impl<'a> Search<'a> {
             if chain.iter().any(|known| known.is_same_as(parent)) {
                 continue;
             }
-            if self.signatures == MOST_SIGNATURES {
+            if self.signatures == MAX_SIGNATURE_CHECKS {
                 return false;
             }
             self.signatures += 1;
@@ -215,7 +220,7 @@ impl<'a> Search<'a> {
                 .check_issuer(chain, is_root, self.now)
                 .and_then(|()| child.check_signature(parent, self.verified))
             {
-                self.hint.get_or_insert(why);
+                self.issuer_refusal.get_or_insert(why);
                 continue;
             }
             chain.push(parent);
@@ -277,9 +282,9 @@ impl Certificate {
         if !ca_properties.may_sign {
             return Err(Refusal::IssuerNotCa("the issuer's key usage lacks keyCertSign"));
         }
-        let between = chain.len() - 1;
+        let intermediate_count = chain.len() - 1;
         match ca_properties.path_length {
-            Some(most) if between > most as usize => Err(Refusal::TooLong),
+            Some(most) if intermediate_count > most as usize => Err(Refusal::TooLong),
             _ => Ok(()),
         }
     }
@@ -290,6 +295,7 @@ impl Certificate {
 
     fn check_signature(&self, parent: &Certificate, verified: &VerifiedSignatures) -> Result<(), Refusal> {
         let signed = &self.signed;
+        // `algorithm` is `None` if it is unknown or unsafe, and `by` is its name.
         let algorithm = signed.algorithm.ok_or_else(|| Refusal::Unsafe(signed.by.clone()))?;
         let is_signed = verified.has_signed(&parent.key, algorithm, &signed.message, &signed.signature);
         if is_signed { Ok(()) } else { Err(Refusal::BadSignature) }

@@ -53,22 +53,24 @@ impl Rules {
         Ok(Rules { trust, names, common_names, hosts, revoked })
     }
 
-    /// Whether a chain that these rules accept proves a peer. It does if these rules have an allow list, if
-    /// the certificate is valid for servers and names a host, or if the client port's rules (`clients`) would
-    /// not accept it.
+    /// Whether a chain that the peer port's rules accept proves that its sender is a peer, and not just a
+    /// client with a certificate from the same CA. It does if these rules have an allow list, if the
+    /// certificate is valid for servers and names a host, or if the client port's rules (`clients`) would not
+    /// accept it.
     pub(crate) fn is_for_peers(&self, chain: &[CertificateDer<'_>], clients: Option<&Rules>) -> bool {
         let Some((presented, others)) = chain.split_first() else { return false };
-        let is_listed = !self.common_names.is_empty() || !self.hosts.is_empty();
+        let has_allow_list = !self.common_names.is_empty() || !self.hosts.is_empty();
         let is_machine_certificate = |one: Certificate| {
             one.is_for(Use::Server) && !(one.names.hosts.is_empty() && one.names.addresses.is_empty())
         };
         let is_accepted_as_client = |clients: &Rules| {
-            // The sender can leave out an intermediate CA that only these rules know.
+            // The sender may have left out an intermediate CA that this port trusts directly. It could send
+            // that CA to the client port, so this port's CAs are added to the chain.
             let known = self.trust.roots.iter().map(|root| root.der.clone());
             let others: Vec<CertificateDer<'_>> = known.chain(others.iter().cloned()).collect();
             clients.trust.check(presented, &others, Use::Client, UnixTime::now()).is_ok()
         };
-        is_listed
+        has_allow_list
             || Certificate::read(presented).is_ok_and(is_machine_certificate)
             || !clients.is_some_and(is_accepted_as_client)
     }
@@ -92,6 +94,8 @@ impl Rules {
             return Err(Refusal::NotAllowed);
         }
         let Some(revoked) = &self.revoked else { return Ok(()) };
+        // `now` fails if the last read of the list has failed, whereas `now_or_before` falls back to the last
+        // good list.
         let revoked = match use_ {
             // As in etcd, an unreadable list rejects all clients, since any of them may be revoked.
             Use::Client => revoked.now(),
@@ -115,7 +119,7 @@ impl Rules {
 pub(crate) struct RefusalSlot(Arc<Mutex<Option<String>>>);
 
 impl RefusalSlot {
-    fn note(&self, checked: Result<(), Refusal>) -> Result<(), Error> {
+    fn record_refusal(&self, checked: Result<(), Refusal>) -> Result<(), Error> {
         checked.map_err(|refusal| {
             let error = Error::from(&refusal);
             let message = refusal.to_string();
@@ -230,7 +234,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.why.note(self.accept(end_entity, intermediates, now))?;
+        self.why.record_refusal(self.accept(end_entity, intermediates, now))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -256,7 +260,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         if let Some(rules) = &self.rules {
             let host = server_name.to_str();
-            self.why.note(rules.check(end_entity, intermediates, Use::Server, Some(&host), now))?;
+            self.why.record_refusal(rules.check(end_entity, intermediates, Use::Server, Some(&host), now))?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -32,9 +32,9 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// The name of the field: its index in HPACK's table, and its text.
-const INDEX: usize = 1;
-const NAME: &[u8] = b":authority";
+/// The index of `:authority` in HPACK's static table, and the name of that header.
+const AUTHORITY_INDEX: usize = 1;
+const AUTHORITY_NAME: &[u8] = b":authority";
 
 /// The one-byte encoding of an empty `via` header from HPACK's static table. It serves as harmless filler.
 const EMPTY_VIA: u8 = 0x80 | 60;
@@ -43,14 +43,16 @@ const EMPTY_VIA: u8 = 0x80 | 60;
 pub(crate) struct CorrectedAuthority<T> {
     inner: T,
     frames: ClientFrames,
+    /// Merges small DATA frames of one stream in place, because h2 closes a connection that has too many of
+    /// them.
     joiner: Joiner,
-    held: Held,
+    held: PartialHeaders,
 }
 
 /// The payload of a HEADERS frame that arrives in pieces. It is buffered, and passed on to h2 once it is
 /// complete.
 #[derive(Default)]
-struct Held {
+struct PartialHeaders {
     bytes: Vec<u8>,
     /// Bytes that are still to come.
     missing: usize,
@@ -61,7 +63,12 @@ struct Held {
 
 impl<T> CorrectedAuthority<T> {
     pub(crate) fn new(inner: T) -> Self {
-        Self { inner, frames: ClientFrames::default(), joiner: Joiner::default(), held: Held::default() }
+        Self {
+            inner,
+            frames: ClientFrames::default(),
+            joiner: Joiner::default(),
+            held: PartialHeaders::default(),
+        }
     }
 
     /// Corrects the requests in new bytes. Returns how many bytes may be passed on; the rest is held.
@@ -70,6 +77,7 @@ impl<T> CorrectedAuthority<T> {
     /// requests. By itself tokio counts only reads, and one read may contain hundreds of requests.
     fn received(&mut self, context: &mut Context<'_>, bytes: &mut [u8]) -> usize {
         let mut requests: Vec<(Head, Range<usize>)> = Vec::new();
+        // The DATA frames in `bytes` that are small enough to be merged.
         let mut small: Vec<Small> = Vec::new();
         let joiner = &mut self.joiner;
         self.frames.scan(bytes, |head, payload| {
@@ -83,11 +91,18 @@ impl<T> CorrectedAuthority<T> {
             if let Poll::Ready(work) = coop::poll_proceed(context) {
                 work.made_progress();
             }
+            // If this read ends inside the frame, its payload is held back, and only the bytes before it are
+            // passed on.
             let missing = head.length - payload.len();
             if missing > 0 {
-                let whole = payload.start;
-                self.held = Held { bytes: bytes[whole..].to_vec(), missing, flags: head.flags, passed: 0 };
-                return self.joiner.join(&mut bytes[..whole], &mut small);
+                let payload_start = payload.start;
+                self.held = PartialHeaders {
+                    bytes: bytes[payload_start..].to_vec(),
+                    missing,
+                    flags: head.flags,
+                    passed: 0,
+                };
+                return self.joiner.join(&mut bytes[..payload_start], &mut small);
             }
             correct(head.flags, &mut bytes[payload]);
         }
@@ -98,7 +113,7 @@ impl<T> CorrectedAuthority<T> {
 impl<T: AsyncRead + Unpin> CorrectedAuthority<T> {
     /// Reads more of the buffered frame's payload. Returns false at the end of the connection.
     fn poll_rest(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        let Held { bytes, missing, flags, .. } = &mut self.held;
+        let PartialHeaders { bytes, missing, flags, .. } = &mut self.held;
         let at = bytes.len();
         bytes.resize(at + *missing, 0);
         let mut rest = ReadBuf::new(&mut bytes[at..]);
@@ -106,6 +121,7 @@ impl<T: AsyncRead + Unpin> CorrectedAuthority<T> {
         let received = rest.filled().len();
         bytes.truncate(at + received);
         ready!(read)?;
+        // The scanner must see every byte, so that it finds the start of the next frame.
         self.frames.scan(&bytes[at..], |_, _| {});
         *missing -= received;
         if *missing == 0 {
@@ -135,7 +151,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for CorrectedAuthority<T> {
                 buffer.put_slice(next);
                 held.passed += next.len();
                 if held.passed == held.bytes.len() {
-                    self.held = Held::default();
+                    self.held = PartialHeaders::default();
                 }
                 return Poll::Ready(Ok(()));
             }
@@ -185,6 +201,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CorrectedAuthority<T> {
 /// Corrects the authority in the payload of a HEADERS frame. A malformed frame is left to h2, which refuses
 /// it.
 fn correct(flags: u8, payload: &mut [u8]) {
+    // The header block follows the padding length (1 byte) and the priority (5 bytes), if the flags announce
+    // them.
     let padding =
         if flags & PADDED == 0 { 0 } else { payload.first().map_or(0, |length| usize::from(*length)) };
     let start = usize::from(flags & PADDED != 0) + if flags & PRIORITY == 0 { 0 } else { 5 };
@@ -192,8 +210,8 @@ fn correct(flags: u8, payload: &mut [u8]) {
     let Some(fields) = payload.get_mut(start..end) else { return };
     match (Fields { block: fields, at: 0 }).authority() {
         Some(AuthorityField::Text { value, is_huffman }) => {
-            if let Some(other) = replacement(&fields[value.clone()], is_huffman) {
-                fields[value].copy_from_slice(&other);
+            if let Some(substitute) = replacement(&fields[value.clone()], is_huffman) {
+                fields[value].copy_from_slice(&substitute);
             }
         }
         // Java's clients send an empty authority, as a one-byte reference to the static table. It is replaced
@@ -219,17 +237,17 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
     }
     // Build a text with as many characters, and as many encoded bytes. `BY_LENGTH` has valid characters from
     // the longest Huffman code to the shortest. Each position gets the longest code that the remaining spare
-    // bits (`more`) allow.
+    // bits (`spare_bits`) allow.
     const BY_LENGTH: &[u8] = b"~+!Xkba";
     const SHORTEST: usize = huffman::length(b'a');
-    let mut more = (8 * value.len()).checked_sub(SHORTEST * text.len())?;
+    let mut spare_bits = (8 * value.len()).checked_sub(SHORTEST * text.len())?;
     let text = text.iter().filter_map(|_| {
-        let letter = *BY_LENGTH.iter().find(|letter| huffman::length(**letter) - SHORTEST <= more)?;
-        more -= huffman::length(letter) - SHORTEST;
+        let letter = *BY_LENGTH.iter().find(|letter| huffman::length(**letter) - SHORTEST <= spare_bits)?;
+        spare_bits -= huffman::length(letter) - SHORTEST;
         Some(letter)
     });
-    let other = huffman::encode(&text.collect::<Vec<u8>>());
-    (other.len() == value.len()).then_some(other)
+    let substitute = huffman::encode(&text.collect::<Vec<u8>>());
+    (substitute.len() == value.len()).then_some(substitute)
 }
 
 /// The authority in the fields of a request.
@@ -253,15 +271,15 @@ impl Fields<'_> {
             let at = self.at;
             // The first bits select the representation: indexed, literal with indexing, table size update, or
             // other literal.
-            let (bits, is_written_out) = match *self.block.get(self.at)? {
+            let (bits, is_literal) = match *self.block.get(self.at)? {
                 0x80.. => (7, false),
                 0x40.. => (6, true),
                 0x20.. => (5, false),
                 _ => (4, true),
             };
             let index = self.number(bits)?;
-            if !is_written_out {
-                if bits == 7 && index == INDEX {
+            if !is_literal {
+                if bits == 7 && index == AUTHORITY_INDEX {
                     return Some(AuthorityField::Empty { at });
                 }
                 continue;
@@ -269,9 +287,9 @@ impl Fields<'_> {
             let is_authority = if index == 0 {
                 let (name, is_huffman) = self.text()?;
                 let name = &self.block[name];
-                if is_huffman { huffman::decode(name)? == NAME } else { name == NAME }
+                if is_huffman { huffman::decode(name)? == AUTHORITY_NAME } else { name == AUTHORITY_NAME }
             } else {
-                index == INDEX
+                index == AUTHORITY_INDEX
             };
             let (value, is_huffman) = self.text()?;
             if is_authority {
@@ -342,9 +360,9 @@ mod tests {
             assert_eq!(raw.len(), odd.len());
             Authority::try_from(raw.as_slice()).unwrap();
             let encoded = huffman::encode(odd.as_bytes());
-            let other = replacement(&encoded, true).unwrap();
-            assert_eq!(other.len(), encoded.len(), "{odd}");
-            let text = huffman::decode(&other).unwrap();
+            let substitute = replacement(&encoded, true).unwrap();
+            assert_eq!(substitute.len(), encoded.len(), "{odd}");
+            let text = huffman::decode(&substitute).unwrap();
             assert_eq!(text.len(), odd.len(), "{odd}");
             Authority::try_from(text.as_slice()).unwrap();
         }
@@ -362,7 +380,7 @@ mod tests {
 
     #[test]
     fn the_authority_is_found_in_every_encoding() {
-        let by_huffman = [&b"\x40\x88"[..], &huffman::encode(NAME)].concat();
+        let by_huffman = [&b"\x40\x88"[..], &huffman::encode(AUTHORITY_NAME)].concat();
         for name in [&b"\x41"[..], b"\x01", b"\x11", b"\x40\x0a:authority", &by_huffman] {
             let mut fields = request(name, b"/run", false);
             correct(0, &mut fields);
@@ -435,7 +453,8 @@ mod tests {
         // A connection that ends within a head, and one that speaks HTTP/1.1.
         let short = &sent[..PREFACE.len() + 9 + 12];
         assert_eq!(passed(short, 64, 64).await, short[..PREFACE.len() + 9 + 9]);
-        let other = [&b"PUT / HTTP/1.1\r\n"[..], &frame(HEADERS, &request(b"\x41", b"/run", false))].concat();
-        assert_eq!(passed(&other, 64, 64).await, other);
+        let substitute =
+            [&b"PUT / HTTP/1.1\r\n"[..], &frame(HEADERS, &request(b"\x41", b"/run", false))].concat();
+        assert_eq!(passed(&substitute, 64, 64).await, substitute);
     }
 }

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const MAX_HELD: usize = 33 << 10;
 
 /// The largest buffer that an idle connection keeps.
-const MAX_KEPT: usize = 16 << 10;
+const MAX_IDLE_CAPACITY: usize = 16 << 10;
 
 /// h2 passes a payload of at least this many bytes in a write of its own, and then flushes.
 const LONG_PAYLOAD: usize = 1 << 10;
@@ -42,23 +42,23 @@ impl<T: AsyncWrite + Unpin> Coalesced<T> {
         loop {
             let held = &self.held[self.sent..];
             let pieces = [IoSlice::new(held), IoSlice::new(next)];
-            let before = held.len();
-            let all = held.len() + next.len();
-            if all == 0 {
+            let held_length = held.len();
+            let total_length = held.len() + next.len();
+            if total_length == 0 {
                 return Poll::Ready(Ok(0));
             }
             let written = ready!(Pin::new(&mut self.inner).poll_write_vectored(context, &pieces))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            if written < before {
+            if written < held_length {
                 self.sent += written;
                 continue;
             }
             self.held.clear();
             self.sent = 0;
-            if written > before || next.is_empty() {
-                return Poll::Ready(Ok(written - before));
+            if written > held_length || next.is_empty() {
+                return Poll::Ready(Ok(written - held_length));
             }
         }
     }
@@ -84,7 +84,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
         let capacity = self.held.capacity();
         self.skips_flush = bytes.len() >= LONG_PAYLOAD && held + bytes.len() <= MAX_HELD;
         if held + bytes.len() <= MAX_HELD {
-            if held + bytes.len() > capacity.max(MAX_KEPT / 2) {
+            // Once the buffer must grow beyond a small size, it grows to its full size in one step.
+            if held + bytes.len() > capacity.max(MAX_IDLE_CAPACITY / 2) {
                 self.held.reserve_exact(MAX_HELD - held);
             }
             self.held.extend_from_slice(bytes);
@@ -100,11 +101,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if std::mem::take(&mut self.skips_flush) {
+            // Wake the task, so that h2 flushes again and the held bytes are not left behind.
             context.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
         ready!(self.send(context, &[]))?;
-        if self.held.capacity() > MAX_KEPT {
+        if self.held.capacity() > MAX_IDLE_CAPACITY {
             self.held = Vec::new();
         }
         Pin::new(&mut self.inner).poll_flush(context)
@@ -178,9 +180,9 @@ mod tests {
         assert_eq!(near.inner.writes, 1);
         near.flush().await.unwrap();
         assert_eq!(near.inner.writes, 1, "nothing waits any more");
-        let mut all = [0; 6_000];
-        far.read_exact(&mut all).await.unwrap();
-        assert_eq!(all, [7; 6_000]);
+        let mut total_length = [0; 6_000];
+        far.read_exact(&mut total_length).await.unwrap();
+        assert_eq!(total_length, [7; 6_000]);
     }
 
     #[tokio::test]
@@ -210,8 +212,8 @@ mod tests {
     async fn every_byte_arrives_once_and_in_order_after_partial_writes() {
         for (width, room) in [(7, 1 << 20), (300, 64), (5_000, 100), (usize::MAX, 1_000)] {
             let (mut near, mut far) = pair(width, room);
-            let all: Vec<u8> = (0..60_000_u32).map(|number| (number % 251) as u8).collect();
-            let sent = all.clone();
+            let total_length: Vec<u8> = (0..60_000_u32).map(|number| (number % 251) as u8).collect();
+            let sent = total_length.clone();
             let writer = tokio::spawn(async move {
                 let mut rest = &sent[..];
                 let mut length = 1;
@@ -228,7 +230,7 @@ mod tests {
             let mut came = Vec::new();
             far.read_to_end(&mut came).await.unwrap();
             writer.await.unwrap();
-            assert!(came == all, "width {width}, room {room}");
+            assert!(came == total_length, "width {width}, room {room}");
         }
     }
 }

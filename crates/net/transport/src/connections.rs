@@ -112,9 +112,10 @@ impl Connections {
         Connections { threads, ..self }
     }
 
-    /// Serves the connections of a queue until the queue closes. Then asks their clients to leave, and waits
-    /// at most [`CLOSE_TIMEOUT`] for that.
+    /// Serves the connections of a queue until the queue closes. Then asks their clients to disconnect, and
+    /// waits at most [`CLOSE_TIMEOUT`] until all connections have closed.
     pub async fn serve<A: RequestHandler>(&self, mut queue: Queue<A>) {
+        // `key` numbers the connections. The pool spreads consecutive numbers evenly over its threads.
         for key in 0.. {
             let Some(accepted) = queue.0.recv().await else { break };
             let task = connect(accepted, self.http2.clone(), self.counters.clone(), self.closing.subscribe());
@@ -125,8 +126,8 @@ impl Connections {
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.closing.closed()).await;
     }
 
-    /// Asks all clients to send no more requests. Over HTTP/2, that GOAWAY precedes whatever their streams
-    /// send from now on.
+    /// Asks all clients to send no more requests. Over HTTP/2 this sends a GOAWAY frame, which the client
+    /// receives before any response that is sent after this call.
     pub fn close(&self) {
         self.closing.send_replace(true);
     }
@@ -147,8 +148,9 @@ async fn connect<A: RequestHandler>(
         let failed = |error| tracing::warn!(%error, "failed to set up an accepted connection");
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
         let accept = async {
-            // Until the server is ready, only clients that are not ordinary gRPC clients get a handshake (see
-            // `early`).
+            // An ordinary gRPC client gets its TLS handshake only once the server is ready, because it would
+            // otherwise send its calls here. Probes, browsers and Cairn's own commands are *early clients*:
+            // they get a special acceptor at once. `early` is `None` if the server became ready first.
             let early = tokio::select! {
                 biased;
                 ended = early::wait_until_ready(&handler, protocols) => ended.ok().map(|()| None)?,
@@ -179,6 +181,7 @@ async fn connect<A: RequestHandler>(
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;
     }
+    // The socket counts its bytes, and follows this task when the pool moves the task to another thread.
     let socket = Counted::new(stream, counters, client.connection.clone(), handler.budget())
         .following(thread, Stream::reregister);
     if let Err(error) = serve(socket, settings, handler, client, protocols, closing).await {
@@ -197,21 +200,24 @@ async fn serve(
 ) -> io::Result<()> {
     // `wait_for` fails only if `Connections` was dropped, which also means that the connection must close.
     let mut closing = std::pin::pin!(async { _ = closing.wait_for(|is_closing| *is_closing).await });
+    // `HeadTimeout` fails a read if a request's head arrives too slowly. `in_flight` counts the requests that
+    // are being served, during which that timer is stopped.
     let in_flight = InFlight::default();
     let mut socket = HeadTimeout::new(socket, in_flight.clone());
-    let mut first = tokio::select! {
+    let mut first_bytes = tokio::select! {
         biased;
-        first = read_preface(&mut socket) => first?,
+        first_bytes = read_preface(&mut socket) => first_bytes?,
         () = &mut closing => return Ok(()),
     };
-    if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
+    if first_bytes == PREFACE && (client.is_secure || protocols != Protocols::Http) {
         let mut socket = socket.into_inner();
-        // False for a Cairn command that is served early, and on a port without gRPC. Neither is ever
-        // dismissed.
-        let is_client = tokio::select! {
+        // Wait until the server is ready, or until the client turns out to be one of Cairn's commands, which
+        // are served at once. Later the server may dismiss (disconnect) its gRPC clients. That affects
+        // neither such a command nor a port without gRPC.
+        let is_dismissible = tokio::select! {
             biased;
             ended = Box::pin(early::wait_until_ready(&handler, protocols)) => ended.map(|()| protocols != Protocols::Http)?,
-            command = early::wait_for_command(&mut socket, &mut first) => command.map(|()| false)?,
+            command = early::wait_for_command(&mut socket, &mut first_bytes) => command.map(|()| false)?,
             () = &mut closing => return Ok(()),
         };
         let server = handler.clone();
@@ -219,10 +225,12 @@ async fn serve(
             tokio::select! {
                 biased;
                 () = closing => {}
-                () = server.dismisses_clients(), if is_client => {}
+                () = server.dismisses_clients(), if is_dismissible => {}
             }
         };
-        let socket = CorrectedAuthority::new(Resumed::http2(first, socket));
+        // The layers below h2: replay the bytes that were read already, correct `:authority` headers, gather
+        // small writes, and limit pings.
+        let socket = CorrectedAuthority::new(Resumed::http2(first_bytes, socket));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, handler, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {
@@ -231,19 +239,19 @@ async fn serve(
             "the client does not use HTTP/2, which this gRPC port requires",
         ))
     } else {
-        Box::pin(http1::serve(first, socket, in_flight, handler, client, closing)).await
+        Box::pin(http1::serve(first_bytes, socket, in_flight, handler, client, closing)).await
     }
 }
 
 /// Reads HTTP/2's preface, or until the bytes differ from it.
 async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let mut first = [0; PREFACE.len()];
+    let mut first_bytes = [0; PREFACE.len()];
     let mut length = 0;
-    while length < first.len() && PREFACE.starts_with(&first[..length]) {
-        match socket.read(&mut first[length..]).await? {
+    while length < first_bytes.len() && PREFACE.starts_with(&first_bytes[..length]) {
+        match socket.read(&mut first_bytes[length..]).await? {
             0 => break,
             read => length += read,
         }
     }
-    Ok(first[..length].to_vec())
+    Ok(first_bytes[..length].to_vec())
 }

@@ -2,8 +2,11 @@
 //!
 //! A gRPC client with several endpoints uses each one that has sent its HTTP/2 SETTINGS frame, even if all
 //! calls there fail. So an unready server withholds that frame. The exception is Cairn's own commands, which
-//! operators need for diagnosis, and which identify themselves by a special value of one setting. The crate
-//! `tls` withholds its handshake likewise.
+//! operators need for diagnosis, and which identify themselves by a special value of
+//! `SETTINGS_MAX_HEADER_LIST_SIZE`. The crate `tls` delays the TLS handshake for the same reason.
+//!
+//! A server *dismisses* its gRPC clients when it must not serve them: it disconnects them, so that they move
+//! to another endpoint.
 
 use std::io;
 use std::time::Duration;
@@ -19,10 +22,12 @@ const MAX_HEADER_LIST_SIZE: [u8; 2] = [0, 6];
 /// The bytes of one setting: its ID and its value.
 const SETTING_LENGTH: usize = 6;
 
-/// The most bytes that a waiting client may send: twice the window that it has without the server's settings.
+/// The most bytes that a waiting client may send: twice HTTP/2's default window, which applies until the
+/// server has sent its settings.
 const MAX_WAITING_BYTES: usize = 128 << 10;
 
-/// While the server dismisses gRPC clients, a new connection has this long to show that it is not one.
+/// While the server dismisses gRPC clients, a new connection has this long to identify itself as another kind
+/// of client before it is closed.
 const DISMISSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// Completes when the server is ready for gRPC clients, or at once for a port without gRPC.
@@ -45,8 +50,9 @@ pub(crate) async fn wait_until_ready(handler: &impl RequestHandler, protocols: P
     }
 }
 
-/// Reads an HTTP/2 connection into `received`, and completes only if its client is a command of Cairn.
-/// Reading shows when the client leaves. No bytes are lost if this is canceled.
+/// Reads an HTTP/2 connection into `received`, and completes only if its client is a command of Cairn. For
+/// any other client it keeps reading, and fails when that client disconnects. No bytes are lost if this is
+/// canceled.
 pub(crate) async fn wait_for_command(
     socket: &mut (impl AsyncRead + Unpin),
     received: &mut Vec<u8>,

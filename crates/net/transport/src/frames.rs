@@ -23,7 +23,7 @@ pub(crate) const HEAD_LENGTH: usize = 9;
 /// they have read the settings.
 pub(crate) const MAX_FRAME_SIZE: usize = 16 << 10;
 
-/// The header of a frame.
+/// The nine-byte header of an HTTP/2 frame. It is unrelated to the head of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Head {
     pub(crate) kind: u8,
@@ -38,7 +38,7 @@ pub(crate) struct Head {
 pub(crate) struct Frames {
     head: [u8; HEAD_LENGTH],
     /// Bytes of `head` that have arrived.
-    have: usize,
+    head_arrived: usize,
     /// Bytes of the payload that are still to come.
     rest: usize,
 }
@@ -55,23 +55,23 @@ impl Frames {
                 at += skipped;
                 continue;
             }
-            let taken = (self.head.len() - self.have).min(bytes.len() - at);
-            self.head[self.have..self.have + taken].copy_from_slice(&bytes[at..at + taken]);
-            self.have += taken;
+            let taken = (self.head.len() - self.head_arrived).min(bytes.len() - at);
+            self.head[self.head_arrived..self.head_arrived + taken].copy_from_slice(&bytes[at..at + taken]);
+            self.head_arrived += taken;
             at += taken;
-            if self.have == self.head.len() {
+            if self.head_arrived == self.head.len() {
                 let [a, b, c, kind, flags, s0, s1, s2, s3] = self.head;
                 self.rest = u32::from_be_bytes([0, a, b, c]) as usize;
-                self.have = 0;
+                self.head_arrived = 0;
                 let stream = u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1);
                 each(Head { kind, flags, stream, length: self.rest }, at..bytes.len().min(at + self.rest));
             }
         }
     }
 
-    /// Whether the last frame is complete.
+    /// Whether the scan is between two frames: the last frame is complete, and the next has not begun.
     pub(crate) fn is_between(&self) -> bool {
-        self.have == 0 && self.rest == 0
+        self.head_arrived == 0 && self.rest == 0
     }
 }
 

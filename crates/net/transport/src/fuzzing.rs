@@ -23,9 +23,9 @@ const CONTINUATION: u8 = 9;
 /// # Panics
 /// If the correction changes a request that h2 accepts anyway, or leaves an authority that h2 refuses.
 pub fn hpack(input: &[u8]) {
-    let Some((size, mut rest)) = input.split_first() else { return };
-    let size = usize::from(*size) + 1;
-    check_text(&rest[..rest.len().min(126)], size);
+    let Some((read_size, mut rest)) = input.split_first() else { return };
+    let read_size = usize::from(*read_size) + 1;
+    check_text(&rest[..rest.len().min(126)], read_size);
     let mut frames = Vec::new();
     let mut stream = 1;
     let mut kind = HEADERS;
@@ -33,10 +33,12 @@ pub fn hpack(input: &[u8]) {
         let payload;
         (payload, rest) = after.split_at(after.len().min(usize::from(*length)));
         frames.push(frame(kind, *flags, stream, payload));
+        // A header block without END_HEADERS continues in the next frame. Otherwise the next frame opens a
+        // new stream.
         (stream, kind) =
             if flags & END_HEADERS == 0 { (stream, CONTINUATION) } else { (stream + 2, HEADERS) };
     }
-    let ours = corrected(&frames, size);
+    let ours = corrected(&frames, read_size);
     assert_eq!(ours, corrected(&frames, 1 << 14), "the size of reads matters");
     for (plain, ours) in requests(&frames).into_iter().zip(requests(&ours)) {
         if plain.is_some() {
@@ -46,11 +48,12 @@ pub fn hpack(input: &[u8]) {
 }
 
 /// Uses `text` as a Huffman code, as a value and as an authority.
-fn check_text(text: &[u8], size: usize) {
+fn check_text(text: &[u8], read_size: usize) {
     // POST, http and the path `/`, and one more field.
     let head = |stream, field: &[&[u8]]| {
         frame(HEADERS, END_HEADERS | END_STREAM, stream, &[b"\x83\x86\x84", &field.concat()[..]].concat())
     };
+    // A literal header `a`, whose value is `text` marked as Huffman-coded (0x80).
     let theirs = requests(&[head(1, &[b"\0\x01a", &[0x80 | text.len() as u8], text])]).remove(0);
     let ours = huffman::decode(text).and_then(|value| http::HeaderValue::from_bytes(&value).ok());
     assert_eq!(ours.as_ref(), theirs.as_ref().map(|head| &head.headers["a"]));
@@ -61,9 +64,10 @@ fn check_text(text: &[u8], size: usize) {
     // literal empty authority.
     for (flag, value) in [(0, text), (0x80, &encoded)] {
         if (1..=text.len()).contains(&value.len()) {
-            // The second request refers to the authority of the first.
+            // The first request adds its `:authority` to HPACK's dynamic table (0x41). The second refers to
+            // that entry, which has the index 62.
             let frames = [head(1, &[&[0x41, flag | value.len() as u8], value]), head(3, &[&[0x80 | 62]])];
-            for request in requests(&corrected(&frames, size)) {
+            for request in requests(&corrected(&frames, read_size)) {
                 let uri = request.expect("any authority is accepted").uri;
                 assert_eq!(uri.authority().map(|authority| authority.as_str().len()), Some(text.len()));
             }
@@ -75,18 +79,18 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The frames after the correction, if they arrive in reads of `size`.
-fn corrected(frames: &[Vec<u8>], size: usize) -> Vec<Vec<u8>> {
+/// The frames after the correction, if they arrive in reads of `read_size`.
+fn corrected(frames: &[Vec<u8>], read_size: usize) -> Vec<Vec<u8>> {
     let sent = [PREFACE, &frames.concat()].concat();
-    let passed = read_all(CorrectedAuthority::new(&sent[..]), size);
+    let passed = read_all(CorrectedAuthority::new(&sent[..]), read_size);
     assert_eq!(passed.len(), sent.len());
     let mut bytes = passed.into_iter().skip(PREFACE.len());
     frames.iter().map(|frame| bytes.by_ref().take(frame.len()).collect()).collect()
 }
 
-fn read_all(mut reader: impl AsyncRead + Unpin, size: usize) -> Vec<u8> {
+fn read_all(mut reader: impl AsyncRead + Unpin, read_size: usize) -> Vec<u8> {
     let mut all = Vec::new();
-    let mut piece = vec![0; size];
+    let mut piece = vec![0; read_size];
     while let Some(Ok(length @ 1..)) = reader.read(&mut piece).now_or_never() {
         all.extend(&piece[..length]);
     }

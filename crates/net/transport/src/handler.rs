@@ -41,8 +41,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// The budget that counts short responses while their client does not read them, and decides when that
-    /// client has stalled.
+    /// The memory budget, if the server has one. Responses without a reservation of their own count against
+    /// it while their client does not read them. It also decides when such a client has stalled for too long.
     fn budget(&self) -> Option<Budget> {
         None
     }
@@ -121,6 +121,8 @@ pub(crate) async fn page(
     protocols: Protocols,
     request: Request<RequestBody>,
 ) -> Response<Body> {
+    // If the handler leaves the body unread, it is drained below. Closing a connection with unread bytes
+    // would reset it.
     let (mut request, mut body) = drain_body::split(request);
     let response = match protocols {
         Protocols::Grpc => not_grpc(&request),

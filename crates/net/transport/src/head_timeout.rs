@@ -1,15 +1,16 @@
 //! Closes connections whose requests do not arrive in time.
 //!
-//! The first bytes show which version of HTTP a client speaks, and need a limit. hyper's limit for the head
-//! of a request over HTTP/1.1 includes the time between two requests, so that clients with a request every
-//! minute would have to reconnect each time. Both are measured here instead: a client has [`LIMIT`] for its
-//! first bytes, and again for each head after its first byte. As in etcd, a connection may be idle between
-//! requests for any time. TCP's keep-alive finds machines that have vanished (`tls/listener.rs`).
+//! Two waits need a time limit: that for the first bytes of a connection, which show its version of HTTP, and
+//! that for the head of each HTTP/1.1 request. hyper's own limit for a head includes the idle time between
+//! two requests, so a client with one request a minute would have to reconnect each time. So this layer times
+//! both waits: a client has [`HEAD_TIMEOUT`] for its first bytes, and again for each head after its first
+//! byte. As in etcd, a connection may be idle between requests for any time. TCP's keep-alive finds machines
+//! that have vanished (`tls/listener.rs`).
 //!
 //! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right
 //! after the request. hyper then drops the request, since that looks the same as a client that has
-//! disconnected. So this layer hides the close for [`GRACE`], unless the request would be harmful without a
-//! client ([`OpenRequest::cancel_on_close`]).
+//! disconnected. So this layer hides the close for [`HALF_CLOSE_GRACE`], unless the request must not complete
+//! after its client has left, as a request for a lock must not ([`OpenRequest::cancel_on_close`]).
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -24,10 +25,10 @@ use tokio::time::{Sleep, sleep};
 use tonic::body::Body;
 
 /// The time for the first bytes, and for the head of each request over HTTP/1.1.
-const LIMIT: Duration = Duration::from_secs(10);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time to respond to a request after the client has closed its side.
-const GRACE: Duration = Duration::from_secs(1);
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// The requests of a connection that are being served. The service updates it, and the connection reads it.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +37,7 @@ pub(crate) struct InFlight(Arc<Requests>);
 #[derive(Debug, Default)]
 struct Requests {
     count: AtomicUsize,
-    /// Whether the current request gets no [`GRACE`].
+    /// Whether the current request gets no [`HALF_CLOSE_GRACE`].
     cancels_on_close: AtomicBool,
 }
 
@@ -60,6 +61,7 @@ impl InFlight {
         in_flight
     }
 
+    /// Whether no request is being served.
     fn is_none(&self) -> bool {
         self.0.count.load(Ordering::Relaxed) == 0
     }
@@ -122,7 +124,7 @@ pub(crate) struct HeadTimeout<T> {
 
 impl<T> HeadTimeout<T> {
     pub(crate) fn new(inner: T, in_flight: InFlight) -> Self {
-        Self { inner, in_flight, timer: Some(Box::pin(sleep(LIMIT))), grace: None }
+        Self { inner, in_flight, timer: Some(Box::pin(sleep(HEAD_TIMEOUT))), grace: None }
     }
 
     /// The connection without any limit, for HTTP/2, which has its own keep-alive.
@@ -130,9 +132,10 @@ impl<T> HeadTimeout<T> {
         self.inner
     }
 
+    /// Starts the timer if `bytes` begin a new request, that is, if they arrive while the connection is idle.
     fn received(&mut self, bytes: &[u8]) {
         if self.timer.is_none() && !bytes.is_empty() && self.in_flight.is_none() {
-            self.timer = Some(Box::pin(sleep(LIMIT)));
+            self.timer = Some(Box::pin(sleep(HEAD_TIMEOUT)));
         }
     }
 
@@ -154,10 +157,12 @@ impl<T: AsyncRead + Unpin> AsyncRead for HeadTimeout<T> {
         let read = Pin::new(&mut self.inner).poll_read(context, buffer);
         if !self.in_flight.is_none() {
             self.timer = None;
+            // An empty read into a buffer with room means that the client has closed its side. That is
+            // reported only after the grace period.
             let is_end = matches!(read, Poll::Ready(Ok(()))) && buffer.filled().len() == before;
             if is_end && buffer.remaining() > 0 && !self.in_flight.0.cancels_on_close.load(Ordering::Relaxed)
             {
-                let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(GRACE)));
+                let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_GRACE)));
                 return grace.as_mut().poll(context).map(Ok);
             }
         }
@@ -255,15 +260,15 @@ mod tests {
             near.read_exact(&mut [0; 3]).await.unwrap();
             let request = in_flight.begin();
             if is_long {
-                timeout(6 * LIMIT, near.read_u8()).await.unwrap_err();
+                timeout(6 * HEAD_TIMEOUT, near.read_u8()).await.unwrap_err();
                 // More of the body, and then nothing for long.
                 far.write_all(b"x").await.unwrap();
                 near.read_u8().await.unwrap();
-                timeout(6 * LIMIT, near.read_u8()).await.unwrap_err();
+                timeout(6 * HEAD_TIMEOUT, near.read_u8()).await.unwrap_err();
             }
             near.write_all(b"answer").await.unwrap();
             drop(request);
-            timeout(6 * LIMIT, near.read_u8()).await.unwrap_err();
+            timeout(6 * HEAD_TIMEOUT, near.read_u8()).await.unwrap_err();
         }
         // The next head has to be finished in time again.
         far.write_all(b"G").await.unwrap();
@@ -280,10 +285,10 @@ mod tests {
         let request = in_flight.begin();
         let began = Instant::now();
         assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(began.elapsed(), GRACE);
+        assert_eq!(began.elapsed(), HALF_CLOSE_GRACE);
         drop(request);
         assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(began.elapsed(), GRACE, "an idle connection has ended");
+        assert_eq!(began.elapsed(), HALF_CLOSE_GRACE, "an idle connection has ended");
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,15 +37,19 @@ pub(crate) async fn serve(
     client: Arc<Client>,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
+    // `LongChunk` lets a response body send several of its frames as one HTTP chunk. `filter` takes those
+    // frames away from hyper, and the socket writes them when it is flushed.
     let chunk = LongChunk::default();
-    let socket = Resumed { first, socket, protocol: Protocol::Http1(chunk.clone()) };
+    let socket = Resumed { first, socket, protocol: HttpVersion::Http1(chunk.clone()) };
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         let chunk = chunk.clone();
         if request.version() == Version::HTTP_11 {
             request.extensions_mut().insert(chunk.clone());
         }
+        // This guard counts the request as being served, which stops the head timeout. `hold` keeps it until
+        // the response body is sent.
         let open = in_flight.begin_request(&mut request);
-        let is_long = head_bytes(request.uri(), request.headers()) > MAX_READ;
+        let has_long_head = head_bytes(request.uri(), request.headers()) > MAX_READ;
         let page = handler::page(
             handler.clone(),
             Arc::clone(&client),
@@ -54,13 +58,15 @@ pub(crate) async fn serve(
         );
         Box::pin(async move {
             let mut response = page.await.map(|body| chunk.filter(body));
-            if is_long && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            if has_long_head && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(head_timeout::hold(response, open))
         })
     });
     let mut builder = Builder::new();
+    // The caller's socket enforces the timeout for heads. `HEADERS` is the most headers of a request, and
+    // `HEAD` the most bytes of its head.
     builder.header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD).writev(true);
     // Some clients know the names of headers only as Go spells them.
     builder.title_case_headers(true);
@@ -84,12 +90,12 @@ fn respelled_upgrade(piece: &[u8]) -> Option<String> {
 pub(crate) struct Resumed<S> {
     first: Vec<u8>,
     socket: S,
-    protocol: Protocol,
+    protocol: HttpVersion,
 }
 
-enum Protocol {
-    /// A read returns at most [`MAX_READ`] bytes, which costs a pass over the buffer. A flush writes the long
-    /// chunk.
+enum HttpVersion {
+    /// A read returns at most [`MAX_READ`] bytes. Limiting a read requires zeroing that part of the buffer,
+    /// so HTTP/2 does without. A flush also writes the bytes that wait in the [`LongChunk`].
     Http1(LongChunk),
     /// Reads and writes pass through.
     Http2,
@@ -97,7 +103,7 @@ enum Protocol {
 
 impl<S> Resumed<S> {
     pub(crate) fn http2(first: Vec<u8>, socket: S) -> Self {
-        Resumed { first, socket, protocol: Protocol::Http2 }
+        Resumed { first, socket, protocol: HttpVersion::Http2 }
     }
 }
 
@@ -112,7 +118,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
             buffer.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if let Protocol::Http2 = self.protocol {
+        if let HttpVersion::Http2 = self.protocol {
             return Pin::new(&mut self.socket).poll_read(context, buffer);
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ)));
@@ -137,7 +143,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let Protocol::Http1(_) = self.protocol
+        if let HttpVersion::Http1(_) = self.protocol
             && let Some(head) = pieces.first().and_then(|piece| respelled_upgrade(piece))
         {
             return Pin::new(&mut self.socket).poll_write(context, head.as_bytes());
@@ -147,7 +153,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Resumed { socket, protocol, .. } = &mut *self;
-        if let Protocol::Http1(chunk) = protocol {
+        if let HttpVersion::Http1(chunk) = protocol {
             ready!(chunk.poll_write(Pin::new(&mut *socket) as Pin<&mut dyn AsyncWrite>, context))?;
         }
         Pin::new(socket).poll_flush(context)

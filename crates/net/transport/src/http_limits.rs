@@ -46,9 +46,9 @@ use crate::frames::MAX_FRAME_SIZE;
 /// until then.
 const PENDING_RESETS: usize = 10_000;
 
-/// The most resets that the server sends for stray frames before it closes the connection. Frames for closed
-/// streams are harmless, but add up over months. Each reset that the client does not read costs some hundred
-/// bytes.
+/// The most resets that the server sends for frames on closed or invalid streams before it closes the
+/// connection. Frames for closed streams are harmless, but add up over months. Each reset that the client
+/// does not read costs some hundred bytes.
 const ERROR_RESETS: usize = 100_000;
 
 /// The most reset streams that h2 remembers. The number is small because no budget counts them, and each

@@ -21,21 +21,21 @@ const LENGTHS: [u8; 256] = [
 ];
 
 /// The most bits of a code.
-const LONGEST: usize = 30;
+const MAX_CODE_BITS: usize = 30;
 
 /// The bytes in the order of their codes.
 struct Table {
     bytes: [u8; 256],
     /// How many codes each length has.
-    counts: [u32; LONGEST + 1],
+    counts: [u32; MAX_CODE_BITS + 1],
 }
 
 const TABLE: Table = {
     let mut bytes = [0; 256];
-    let mut counts = [0; LONGEST + 1];
+    let mut counts = [0; MAX_CODE_BITS + 1];
     let mut at = 0;
     let mut length = 0;
-    while length <= LONGEST {
+    while length <= MAX_CODE_BITS {
         let mut byte = 0;
         while byte < 256 {
             if LENGTHS[byte] as usize == length {
@@ -68,7 +68,7 @@ pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
         code = code << 1 | u32::from(bit);
         first <<= 1;
         length += 1;
-        if length > LONGEST {
+        if length > MAX_CODE_BITS {
             return None;
         }
         let count = TABLE.counts[length];

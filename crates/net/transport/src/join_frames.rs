@@ -1,9 +1,9 @@
 //! Joins small DATA frames before h2 reads them.
 //!
 //! Clients send each message in a frame of its own: one that keeps 20,000 leases alive sends as many frames
-//! at once. h2 keeps frames apart until their streams are read, and counts each as 256 bytes. If they make up
-//! half of the connection's window, it closes the connection with all its calls and watches. Raising its
-//! `data_frame_budget` would let such frames occupy many times the window.
+//! at once. h2 buffers each frame separately until its stream is read, and counts each small one as 256
+//! bytes. If these frames make up half of the connection's window, it closes the connection with all its
+//! calls and watches. Raising its `data_frame_budget` would let such frames occupy many times the window.
 //!
 //! The borders of frames have no meaning for a stream (RFC 9113, section 6.1), and messages of gRPC have
 //! lengths of their own. So frames of a stream that arrive together become one here. Memory stays bounded by
@@ -14,7 +14,7 @@ use std::ops::Range;
 use crate::frames::{DATA, END_STREAM, HEAD_LENGTH, Head, MAX_FRAME_SIZE};
 
 /// h2 counts a frame as small if its payload has fewer bytes than this.
-const SMALL: usize = 256;
+const SMALL_PAYLOAD_BYTES: usize = 256;
 
 /// The most consecutive empty frames that are dropped. They are dropped because h2 closes a connection after
 /// a hundred in total, however long it has lasted.
@@ -24,11 +24,14 @@ const MAX_EMPTY: usize = 100;
 #[derive(Clone, Debug)]
 pub(crate) struct Small {
     stream: u32,
+    /// Whether the frame has the flag END_STREAM.
     is_last: bool,
+    /// The position of the payload in the bytes of the current read.
     payload: Range<usize>,
 }
 
 impl Small {
+    /// The position of the frame's header in the bytes of the current read.
     fn start(&self) -> usize {
         self.payload.start - HEAD_LENGTH
     }
@@ -48,7 +51,7 @@ impl Joiner {
         if head.kind != DATA {
             return None;
         }
-        let is_small = head.flags & !END_STREAM == 0 && head.length < SMALL;
+        let is_small = head.flags & !END_STREAM == 0 && head.length < SMALL_PAYLOAD_BYTES;
         let is_whole = payload.start >= HEAD_LENGTH && payload.len() == head.length;
         if !is_small || !is_whole {
             self.empty = 0;
@@ -58,7 +61,8 @@ impl Joiner {
         Some(Small { stream: head.stream, is_last, payload: payload.clone() })
     }
 
-    /// Joins the `frames` in `bytes`, which are in their order there. Returns how many bytes are left.
+    /// Joins small frames in place. `frames` must be sorted by their position in `bytes`. Returns the new
+    /// length of the data in `bytes`.
     pub(crate) fn join(&mut self, bytes: &mut [u8], frames: &mut [Small]) -> usize {
         // The buffer is compacted in place: `from` is the read position, and `to` is the write position.
         let mut from = 0;
@@ -66,6 +70,7 @@ impl Joiner {
         for run in frames.chunk_by_mut(|one, next| one.payload.end == next.start()) {
             let start = run[0].start();
             let end = run[run.len() - 1].payload.end;
+            // A single frame with data has nothing to be joined with, and stays as it is.
             if run.len() == 1 && !run[0].payload.is_empty() {
                 self.empty = 0;
                 continue;
@@ -93,26 +98,28 @@ impl Joiner {
                 let mut payload = Vec::new();
                 for frame in frames {
                     if payload.len() + frame.payload.len() > MAX_FRAME_SIZE {
-                        write(&mut joined, frame.stream, false, &std::mem::take(&mut payload));
+                        write_data_frame(&mut joined, frame.stream, false, &std::mem::take(&mut payload));
                     }
                     payload.extend_from_slice(&bytes[frame.payload.clone()]);
                 }
                 if payload.is_empty() && !is_last {
                     self.empty += frames.len();
+                    // Empty frames are dropped. Beyond the limit they are passed on, so that h2 closes the
+                    // connection of a client that sends nothing else.
                     if self.empty <= MAX_EMPTY {
                         continue;
                     }
                 } else {
                     self.empty = 0;
                 }
-                write(&mut joined, frames[0].stream, is_last, &payload);
+                write_data_frame(&mut joined, frames[0].stream, is_last, &payload);
             }
         }
         joined
     }
 }
 
-fn write(to: &mut Vec<u8>, stream: u32, is_last: bool, payload: &[u8]) {
+fn write_data_frame(to: &mut Vec<u8>, stream: u32, is_last: bool, payload: &[u8]) {
     let [_, length @ ..] = (payload.len() as u32).to_be_bytes();
     to.extend_from_slice(&length);
     to.extend_from_slice(&[DATA, if is_last { END_STREAM } else { 0 }]);
@@ -158,13 +165,13 @@ mod tests {
                 ping.clone(),
                 data(1, b"y"),
                 ping.clone(),
-                data(1, &[9; SMALL - 1]),
+                data(1, &[9; SMALL_PAYLOAD_BYTES - 1]),
                 data(1, b"z"),
                 b"\0\0\x05".to_vec(),
             ],
         );
         let last = frame(DATA, END_STREAM, 3, b"abc");
-        let long = [&[0, 1, 0, DATA, 0, 0, 0, 0, 1][..], &[9; SMALL - 1], b"z"].concat();
+        let long = [&[0, 1, 0, DATA, 0, 0, 0, 0, 1][..], &[9; SMALL_PAYLOAD_BYTES - 1], b"z"].concat();
         let expected =
             [ping.clone(), data(1, b"x"), last, data(3, b"late"), ping.clone(), data(1, b"y"), ping, long];
         assert_eq!(joined, [expected.concat(), b"\0\0\x05".to_vec()].concat());

@@ -3,11 +3,12 @@
 //! h2 does not report the pings that it acknowledges. So this layer below it reads the headers of all frames.
 //! It changes no bytes, and sends a frame of its own between two others when it closes a connection.
 //!
-//! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. Data from the server
-//! reset the count, since libraries measure bandwidth by pings. After the third strike the client gets
-//! `too_many_pings`, and the connection is closed. etcd also counts pings within two hours of each other
-//! while there is no call. That would cost idle clients with keep-alive their connections for no gain, so
-//! here the same time applies with and without calls.
+//! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. When the server sends
+//! data or headers, the strikes are reset, because gRPC clients send pings during a transfer to measure the
+//! bandwidth. After the third strike the client gets `too_many_pings`, and the connection is closed. etcd
+//! also counts pings within two hours of each other while there is no call. That rule would needlessly
+//! disconnect idle clients that use keep-alive, so here `--grpc-keepalive-min-time` applies with and without
+//! calls.
 
 use std::io;
 use std::pin::Pin;
@@ -23,6 +24,7 @@ const MAX_STRIKES: u32 = 2;
 
 /// The flag of a PING that is an acknowledgment.
 const ACK: u8 = 1;
+/// HTTP/2's error code for a peer that causes excessive load.
 const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// The pings of a client.
@@ -66,8 +68,8 @@ pub(crate) struct PingLimited<T> {
     inner: T,
     /// None without a limit.
     pings: Option<PingCounter>,
-    inward: ClientFrames,
-    outward: Frames,
+    received_frames: ClientFrames,
+    sent_frames: Frames,
     /// Set once the connection is to be closed: the bytes of the GOAWAY frame that are still unsent.
     goaway: Option<Vec<u8>>,
 }
@@ -90,25 +92,26 @@ impl<T> PingLimited<T> {
         Self {
             inner,
             pings: (!min_interval.is_zero()).then_some(pings),
-            inward: ClientFrames::default(),
-            outward: Frames::default(),
+            received_frames: ClientFrames::default(),
+            sent_frames: Frames::default(),
             goaway: None,
         }
     }
 
     fn received(&mut self, bytes: &[u8]) {
         let Some(pings) = &mut self.pings else { return };
-        self.inward.scan(bytes, |head, _| pings.received(head));
+        self.received_frames.scan(bytes, |head, _| pings.received(head));
         if pings.is_over_limit() {
             let mut goaway = Vec::new();
             // The GOAWAY cannot be sent in the middle of another frame. In that case the connection closes
             // without it.
-            if self.outward.is_between() {
-                let words = b"too_many_pings";
-                goaway.extend([0, 0, 8 + words.len() as u8, GOAWAY, 0, 0, 0, 0, 0]);
+            if self.sent_frames.is_between() {
+                let debug_data = b"too_many_pings";
+                // The frame header: the length (3 bytes), the type, no flags, and stream 0.
+                goaway.extend([0, 0, 8 + debug_data.len() as u8, GOAWAY, 0, 0, 0, 0, 0]);
                 goaway.extend(pings.last_stream.to_be_bytes());
                 goaway.extend(ENHANCE_YOUR_CALM.to_be_bytes());
-                goaway.extend(words);
+                goaway.extend(debug_data);
             }
             self.goaway = Some(goaway);
         }
@@ -164,7 +167,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for PingLimited<T> {
         let written = ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?;
         let this = &mut *self;
         if let Some(pings) = &mut this.pings {
-            this.outward
+            this.sent_frames
                 .scan(&bytes[..written], |head, _| pings.sent_data |= matches!(head.kind, DATA | HEADERS));
         }
         Poll::Ready(Ok(written))
@@ -249,9 +252,9 @@ mod tests {
     }
 
     async fn last_words(mut client: DuplexStream) -> Vec<u8> {
-        let mut words = Vec::new();
-        client.read_to_end(&mut words).await.unwrap();
-        words
+        let mut debug_data = Vec::new();
+        client.read_to_end(&mut debug_data).await.unwrap();
+        debug_data
     }
 
     #[tokio::test]

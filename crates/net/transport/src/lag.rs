@@ -1,19 +1,22 @@
 //! Decides whether the client of a watch stream is behind. Such a stream gets its events in batches.
 //!
-//! A long queue alone proves nothing, since a burst of writes makes one for every client. The client is
-//! behind once the connection has also made that queue wait. It then stays behind for as long as events keep
-//! coming fast. Otherwise single responses would fill its receive window again, and a quiet watcher would
-//! wait behind all of them.
+//! Each stream has a queue of unsent responses. A long queue alone proves nothing, since a burst of writes
+//! causes one for every client. So a client counts as behind only if its queue is long and the connection is
+//! also slow to accept responses.
+//!
+//! The stream then stays behind for as long as events keep coming fast, even if its queue empties. If it
+//! returned to one response per event at once, those responses would fill the client's receive window again,
+//! and would delay the events of every other watcher on the stream.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 /// Up to this many queued responses never make a stream count as behind, as in etcd.
-const BACKLOG: usize = 128;
+const MAX_SHORT_QUEUE: usize = 128;
 
-/// A stream is behind once the connection has delayed a queue of more than [`BACKLOG`] responses for this
-/// long in total.
+/// A stream is behind once the connection has delayed a queue of more than [`MAX_SHORT_QUEUE`] responses for
+/// this long in total.
 const MAX_DELAY: Duration = Duration::from_millis(25);
 
 /// A pause between two responses that is shorter than this is the transport's own work, and does not count as
@@ -21,7 +24,7 @@ const MAX_DELAY: Duration = Duration::from_millis(25);
 const SHORTEST_WAIT: Duration = Duration::from_micros(200);
 
 /// For how long a stream that is behind collects events after it has emptied its queue.
-const GATHERING: Duration = Duration::from_millis(10);
+const GATHER_TIME: Duration = Duration::from_millis(10);
 
 /// Tracks how fast the client of one stream reads its responses.
 #[derive(Debug, Default)]
@@ -52,13 +55,13 @@ impl Lag {
         self.waited += if pause < SHORTEST_WAIT { Duration::ZERO } else { pause };
     }
 
-    /// Returns true if the stream has just fallen behind. Call it before responses are built. `waiting`
+    /// Returns true if the stream has just fallen behind. Call it before responses are built. `queue_length`
     /// returns the length of the queue.
-    pub fn falls_behind(&mut self, waiting: impl FnOnce() -> usize) -> bool {
+    pub fn falls_behind(&mut self, queue_length: impl FnOnce() -> usize) -> bool {
         if self.is_behind || self.waited.is_zero() {
             return false;
         }
-        if waiting() <= BACKLOG {
+        if queue_length() <= MAX_SHORT_QUEUE {
             self.waited = Duration::ZERO;
         }
         self.is_behind = self.waited >= MAX_DELAY;
@@ -68,12 +71,12 @@ impl Lag {
     /// Sleeps while events collect. Call it when a stream that is behind has emptied its queue, and then call
     /// [`Lag::gathered`].
     pub async fn gather() {
-        tokio::time::sleep(GATHERING).await;
+        tokio::time::sleep(GATHER_TIME).await;
     }
 
-    /// Marks the stream as no longer behind if only few responses (`waiting`) have collected.
-    pub fn gathered(&mut self, waiting: usize) {
-        if waiting <= BACKLOG {
+    /// Marks the stream as no longer behind if only few responses (`queue_length`) have collected.
+    pub fn gathered(&mut self, queue_length: usize) {
+        if queue_length <= MAX_SHORT_QUEUE {
             *self = Lag::default();
         }
     }
@@ -94,11 +97,11 @@ mod tests {
             (vec![1_000; 500], [vec![9_000; 24], vec![0]].concat(), false),
         ] {
             let mut lag = Lag::default();
-            for (pause, waiting) in pauses.iter().zip(queue.iter().cycle()) {
+            for (pause, queue_length) in pauses.iter().zip(queue.iter().cycle()) {
                 lag.responded();
                 tokio::time::advance(Duration::from_micros(*pause)).await;
                 lag.polled();
-                lag.falls_behind(|| *waiting);
+                lag.falls_behind(|| *queue_length);
                 // Waiting for events is no wait for the connection.
                 tokio::time::advance(Duration::from_secs(1)).await;
             }

@@ -8,7 +8,9 @@
 //!
 //! A *call* is a gRPC request, and a *page* is the response to any other HTTP request. A *head* is the
 //! method, path and headers of a request. The *budget* is the memory budget of the crate `admission`. A
-//! *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library.
+//! *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library. An `admission::Connection` is a
+//! connection's account in the budget: it records the memory that the connection holds, the bytes that it has
+//! received, and whether its socket is *blocked*, that is, had no room for the last write.
 //!
 //! ```text
 //! Port -> QueueSender: accepts -> Queue -> Connections: a task for each, on the threads of `executor-pool`:

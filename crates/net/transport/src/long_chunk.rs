@@ -41,6 +41,7 @@ impl LongChunk {
 
     /// The body that hyper gets: the frames that are not in a long chunk.
     pub(crate) fn filter(self, body: Body) -> Body {
+        // A body of known size is sent with `Content-Length`, and has no chunks.
         if body.size_hint().exact().is_some() { body } else { Body::new(Filtered { body, chunk: self }) }
     }
 
@@ -81,6 +82,7 @@ impl http_body::Body for Filtered {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // The previous frame is not written yet. `LongChunk::poll_write` wakes the task once it is.
         if !self.chunk.0.lock().unsent.is_empty() {
             return Poll::Pending;
         }

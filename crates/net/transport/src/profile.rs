@@ -1,12 +1,13 @@
 //! `/debug/pprof/`: profiles of this process, in the format of Go's `pprof`.
 //!
 //! While a profile is being made, a timer interrupts the running thread a hundred times a second of CPU time,
-//! and its stack is counted. A thread in the C library, where all system calls are made, cannot be unwound
-//! safely. So the kernel's account of each thread's CPU time is compared with its stacks, and what these
-//! leave out appears below the thread's name.
+//! and its stack is counted. The stack of a thread that is in the C library, where all system calls are made,
+//! cannot be unwound safely, so such samples are lost. To make up for that, the CPU time that the kernel
+//! reports for each thread is compared with the thread's samples. The difference appears as an artificial
+//! stack below the thread's name.
 //!
-//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only that account,
-//! and a comment with the reason.
+//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only these
+//! artificial stacks, and a comment with the reason.
 //!
 //! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths return "not
 //! implemented".
@@ -39,25 +40,26 @@ const DEFAULT_LENGTH: Duration = Duration::from_secs(30);
 const MAX_LENGTH: Duration = Duration::from_secs(3600);
 
 /// Profiles that only Go has.
-const ABSENT: [&str; 8] =
+const GO_ONLY_PROFILES: [&str; 8] =
     ["allocs", "block", "goroutine", "heap", "mutex", "symbol", "threadcreate", "trace"];
 
 /// Whether a profile is being made: there is one timer.
-static BUSY: AtomicBool = AtomicBool::new(false);
+static IS_PROFILING: AtomicBool = AtomicBool::new(false);
 
-/// The memory for stacks: two tables of a fixed size in `pprof`, and the names of functions. One table and
-/// the names are never freed, so later profiles need half.
+/// The bytes that the next profile must allocate to sample stacks. The first profile needs two fixed-size
+/// tables in `pprof`, and the names of functions. One table and the names are never freed, so later profiles
+/// need half as much.
 static STACK_BYTES: AtomicUsize = AtomicUsize::new(FIRST_STACK_BYTES);
 const FIRST_STACK_BYTES: usize = 200 << 20;
 
-/// Serves a request for a profile. `path` is the part after [`PREFIX`]. A profile may allocate `spare` bytes,
-/// or half of the system's memory limit if that is `None`.
-pub async fn serve(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
+/// Serves a request for a profile. `path` is the part after [`PREFIX`]. A profile may allocate `spare_bytes`
+/// bytes, or half of the system's memory limit if that is `None`.
+pub async fn serve(path: &str, seconds: Option<&str>, spare_bytes: Option<usize>) -> Response<Bytes> {
     match path {
         "" | "/" => index(),
         "/cmdline" => reply(StatusCode::OK, TEXT, api::secrets::own_command_line().join("\0")),
-        "/profile" => cpu(length(seconds), spare).await,
-        other if ABSENT.contains(&other.trim_start_matches('/')) => error(
+        "/profile" => cpu(length(seconds), spare_bytes).await,
+        other if GO_ONLY_PROFILES.contains(&other.trim_start_matches('/')) => error(
             StatusCode::NOT_IMPLEMENTED,
             "This profile is not supported, because Cairn has no Go runtime. Available profiles: profile, \
              cmdline.",
@@ -66,6 +68,7 @@ pub async fn serve(path: &str, seconds: Option<&str>, spare: Option<usize>) -> R
     }
 }
 
+/// The duration of a profile, from the query parameter `seconds`.
 fn length(seconds: Option<&str>) -> Duration {
     let seconds = seconds.and_then(|seconds| seconds.parse().ok()).filter(|seconds| *seconds > 0);
     seconds.map_or(DEFAULT_LENGTH, Duration::from_secs).min(MAX_LENGTH)
@@ -84,18 +87,19 @@ fn index() -> Response<Bytes> {
 }
 
 /// The one profile that is being made.
-struct Running {
+struct RunningProfile {
+    /// The sampler, or the reason why stacks cannot be sampled.
     guard: Result<ProfilerGuard<'static>, String>,
     _exclusive: Exclusive,
 }
 
-impl Running {
+impl RunningProfile {
     fn profile(self, used: BTreeMap<String, Times>) -> Result<Profile, String> {
         match &self.guard {
             Ok(guard) => Ok(profile(&guard.report().build().map_err(|failure| failure.to_string())?, used)),
             Err(reason) => {
                 tracing::warn!(reason, "the CPU profile has no call stacks");
-                let mut profile = of_stacks(unsampled(used, std::iter::empty(), "user code"));
+                let mut profile = profile_of_stacks(unsampled(used, std::iter::empty(), "user code"));
                 profile.comment.push(profile.string_table.len() as i64);
                 profile.string_table.push(format!("No call stacks: {reason}"));
                 Ok(profile)
@@ -104,30 +108,33 @@ impl Running {
     }
 }
 
-/// Holds [`BUSY`] until it is dropped, so that only one profile is made at a time.
+/// Holds [`IS_PROFILING`] until it is dropped, so that only one profile is made at a time.
 struct Exclusive;
 
 impl Exclusive {
     fn take() -> Option<Self> {
-        BUSY.compare_exchange(false, true, Ordering::Acquire, Ordering::Relaxed).is_ok().then_some(Self)
+        IS_PROFILING
+            .compare_exchange(false, true, Ordering::Acquire, Ordering::Relaxed)
+            .is_ok()
+            .then_some(Self)
     }
 }
 
 impl Drop for Exclusive {
     fn drop(&mut self) {
-        BUSY.store(false, Ordering::Release);
+        IS_PROFILING.store(false, Ordering::Release);
     }
 }
 
 /// Starts to count stacks, or returns why that is not possible.
-fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String> {
+fn sample_stacks(spare_bytes: Option<usize>) -> Result<ProfilerGuard<'static>, String> {
     let needed = STACK_BYTES.load(Ordering::Relaxed);
-    let spare = spare.or_else(|| Some(admission::Machine::detect().memory? / 2));
-    if let Some(spare) = spare.filter(|spare| *spare < needed) {
+    let spare_bytes = spare_bytes.or_else(|| Some(admission::Machine::detect().memory? / 2));
+    if let Some(spare_bytes) = spare_bytes.filter(|spare_bytes| *spare_bytes < needed) {
         return Err(format!(
             "sampling call stacks needs {} MiB, but the memory limit leaves only {} MiB",
             needed >> 20,
-            spare >> 20
+            spare_bytes >> 20
         ));
     }
     // Check for a temporary directory first, because `pprof` never retries after it has failed to create its
@@ -142,12 +149,12 @@ fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String>
 }
 
 /// Makes a profile of the CPU time. It is canceled if the client disconnects.
-async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
+async fn cpu(length: Duration, spare_bytes: Option<usize>) -> Response<Bytes> {
     let refused = |why: &str| {
         error(StatusCode::INTERNAL_SERVER_ERROR, &format!("Could not enable CPU profiling: {why}"))
     };
     let Some(exclusive) = Exclusive::take() else { return refused("cpu profiling already in use") };
-    let running = Running { guard: sample_stacks(spare), _exclusive: exclusive };
+    let running = RunningProfile { guard: sample_stacks(spare_bytes), _exclusive: exclusive };
     let began = SystemTime::now();
     let before = ThreadTimes::now();
     tokio::time::sleep(length).await;
@@ -198,6 +205,8 @@ impl<T: Eq + Hash> Numbered<T> {
     }
 }
 
+/// Builds a profile from the sampled stacks in `report`, and from artificial stacks for the CPU time that no
+/// sample shows.
 fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
     let sampled = report.data.iter().map(|(frames, count)| (frames.thread_name.as_str(), *count as i64));
     let unsampled = unsampled(used, sampled, "C library");
@@ -212,7 +221,7 @@ fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
         });
         (frames.collect(), *count as i64)
     });
-    of_stacks(stacks.chain(unsampled).collect())
+    profile_of_stacks(stacks.chain(unsampled).collect())
 }
 
 /// A stack and its count. The innermost frame comes first, and in a frame the innermost inlined function.
@@ -228,6 +237,7 @@ fn unsampled<'a>(
 ) -> Vec<Stack> {
     let mut counts: HashMap<&str, i64> = HashMap::new();
     for (thread, count) in sampled {
+        // Threads that have exited meanwhile have no times of their own. They share the name `ENDED`.
         let thread = if used.contains_key(thread) { thread } else { ENDED };
         *counts.entry(thread).or_default() += count;
     }
@@ -256,7 +266,7 @@ struct SourceLine {
 }
 
 /// A profile of stacks and their counts.
-fn of_stacks(stacks: Vec<Stack>) -> Profile {
+fn profile_of_stacks(stacks: Vec<Stack>) -> Profile {
     let mut strings = Numbered::new();
     // The format requires the empty string first.
     strings.of(String::new());
@@ -388,7 +398,7 @@ mod tests {
     fn frames_of_two_stacks_are_written_once() {
         let outer = vec![place("outer")];
         let inner = vec![place("inlined"), place("inner")];
-        let profile = of_stacks(vec![(vec![inner, outer.clone()], 3), (vec![outer], 1)]);
+        let profile = profile_of_stacks(vec![(vec![inner, outer.clone()], 3), (vec![outer], 1)]);
         assert_eq!((profile.location.len(), profile.function.len()), (2, 3));
         assert_eq!(profile.string_table[0], "");
         let name = |function: &Function| profile.string_table[function.name as usize].as_str();
@@ -440,7 +450,7 @@ mod tests {
         // Some stacks were taken as the kernel returned from a fault, and some are of threads that have
         // ended.
         let sampled = [("apply", 40), ("apply", 13), ("log", 90), ("copy", 3)];
-        let profile = of_stacks(unsampled(used, sampled.into_iter(), "C library"));
+        let profile = profile_of_stacks(unsampled(used, sampled.into_iter(), "C library"));
         assert_eq!(
             stacks(&profile),
             [(vec!["system calls", "thread apply"], 27), (vec!["C library", "thread ended"], 1),]
@@ -464,7 +474,7 @@ mod tests {
         let mut zeros = std::fs::File::open("/dev/zero").unwrap();
         let mut room = vec![0; 1 << 20];
         let in_kernel = until_stopped("reads", Box::new(move || zeros.read_exact(&mut room).unwrap()));
-        let request = |spare| serve("/profile", Some("1"), Some(spare));
+        let request = |spare_bytes| serve("/profile", Some("1"), Some(spare_bytes));
         let small = runtime.block_on(request(80 << 20));
         let (first, second) = runtime.block_on(async { tokio::join!(request(1 << 30), request(1 << 30)) });
         stop.store(true, Ordering::Relaxed);

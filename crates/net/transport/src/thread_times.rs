@@ -36,6 +36,7 @@ impl ThreadTimes {
     /// The times since `then`, by the names of threads.
     pub(crate) fn since(&self, then: &ThreadTimes) -> BTreeMap<String, Times> {
         let mut names: BTreeMap<String, Times> = BTreeMap::new();
+        // The time of the process that no living thread accounts for is that of the threads that have exited.
         let mut ended = self.process.less(then.process);
         for (id, (name, times)) in &self.threads {
             let before = then.threads.get(id).map(|(_, before)| *before).unwrap_or_default();
@@ -59,6 +60,7 @@ impl Times {
 fn parse(stat: &str) -> Option<(String, Times)> {
     let (head, fields) = stat.rsplit_once(')')?;
     let name = head.split_once('(')?.1.to_owned();
+    // After the name, the 12th and 13th fields are the user time and the system time, in clock ticks.
     let mut ticks = fields.split_ascii_whitespace().skip(11).map(str::parse::<u64>);
     let mut time = || {
         let seconds = ticks.next()?.ok()? as f64 / rustix::param::clock_ticks_per_second() as f64;

@@ -18,7 +18,7 @@ const MAX_READ_WHILE_BLOCKED: usize = 64 << 10;
 
 /// After so many bytes in a row a read is pending once, so that the requests in them are started before more
 /// are read.
-const MAX_IN_A_ROW: usize = 64 << 10;
+const MAX_READ_BEFORE_YIELD: usize = 64 << 10;
 
 /// Counters of connections and their bytes.
 #[derive(Clone, Debug)]
@@ -38,14 +38,15 @@ pub(crate) struct Counted<T> {
     counters: TrafficCounters,
     connection: Connection,
     budget: Option<Budget>,
-    /// Runs while writes are blocked.
+    /// Counts the seconds for which writes have been blocked.
     stall: Stall,
     /// The bytes that were read since writes are blocked.
     read_while_blocked: usize,
     /// The bytes that were read since a read was last pending.
-    in_a_row: usize,
+    read_since_yield: usize,
     /// The thread whose runtime polls the socket.
     thread: usize,
+    /// Registers the socket with the runtime of the current thread.
     reregister: fn(&mut T) -> io::Result<()>,
 }
 
@@ -70,14 +71,15 @@ impl<T> Counted<T> {
             budget,
             stall: Stall::default(),
             read_while_blocked: 0,
-            in_a_row: 0,
+            read_since_yield: 0,
             thread: 0,
             reregister: |_| Ok(()),
         }
     }
 
-    /// Makes the socket follow its task between threads. It is now registered with the runtime of `thread`,
-    /// and `reregister` moves it to the current runtime. Otherwise each request would wake two threads.
+    /// Makes the socket follow its task when the task moves to another thread. `thread` is the thread whose
+    /// runtime polls the socket now, and `reregister` moves the socket to the current runtime. Without that,
+    /// each request would wake both the old and the new thread.
     pub(crate) fn following(mut self, thread: usize, reregister: fn(&mut T) -> io::Result<()>) -> Self {
         (self.thread, self.reregister) = (thread, reregister);
         self
@@ -85,6 +87,8 @@ impl<T> Counted<T> {
 }
 
 impl<T: Unpin> Counted<T> {
+    /// Runs one write, counts its bytes, and records whether it was blocked. Fails if writes have been
+    /// blocked for too long.
     fn write(
         &mut self,
         context: &mut Context<'_>,
@@ -105,6 +109,7 @@ impl<T: Unpin> Counted<T> {
         if let Poll::Ready(Ok(bytes)) = written {
             self.stall = Stall::default();
             self.counters.sent.inc_by(bytes as u64);
+            // Reading was suspended while writes were blocked, so wake the task to resume it.
             if std::mem::take(&mut self.read_while_blocked) >= MAX_READ_WHILE_BLOCKED {
                 context.waker().wake_by_ref();
             }
@@ -119,16 +124,20 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let here = executor_pool::current();
-        if std::mem::replace(&mut self.thread, here) != here && (self.reregister)(&mut self.inner).is_ok() {
+        let current_thread = executor_pool::current();
+        // If the task has moved to another thread, move the socket too. A write that waits on the old runtime
+        // must then be polled again.
+        if std::mem::replace(&mut self.thread, current_thread) != current_thread
+            && (self.reregister)(&mut self.inner).is_ok()
+        {
             context.waker().wake_by_ref();
         }
         if self.read_while_blocked >= MAX_READ_WHILE_BLOCKED {
             // No waker is needed here: the blocked write wakes the task when it can continue.
             return Poll::Pending;
         }
-        if self.in_a_row >= MAX_IN_A_ROW {
-            self.in_a_row = 0;
+        if self.read_since_yield >= MAX_READ_BEFORE_YIELD {
+            self.read_since_yield = 0;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -139,7 +148,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
             self.counters.received.inc_by(length as u64);
             self.connection.record_read(length);
         }
-        self.in_a_row = if read.is_ready() { self.in_a_row + length } else { 0 };
+        self.read_since_yield = if read.is_ready() { self.read_since_yield + length } else { 0 };
         self.read_while_blocked += if self.connection.is_blocked() { length } else { 0 };
         read
     }

@@ -5,8 +5,14 @@
 //! stream. But a proxy may have one buffer for all streams of a client. Unread requests fill that buffer, and
 //! block the uploads whose memory they wait for.
 //!
-//! **Idea.** When the uploads before it stop advancing, a waiting request is read too, and keeps its place in
-//! the queue. If its connection stays blocked and the queue has no room for the whole request, it is refused.
+//! **Idea.** When the uploads that it waits for stop advancing, a waiting request is read too, which frees
+//! the proxy's buffer. It keeps its place in the queue of requests that wait for memory. If the uploads of
+//! its connection stay stopped, and the budget for waiting requests (`Resource::Queue`) has no room for the
+//! whole request, it is refused.
+//!
+//! Each connection, and the budget as a whole, has [`Arrivals`] counters: `open` is the number of uploads,
+//! and `steps` grows whenever data arrive. `stops` and `long_stops` grow whenever a waiting request finds
+//! that the uploads have stopped, for one tick or for [`BLOCKED_TICKS`].
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
@@ -28,12 +34,12 @@ const TICK: Duration = Duration::from_millis(100);
 /// memory is short.
 const BLOCKED_TICKS: u32 = 20;
 
-/// A client is distant if each window of a request needs this long to arrive.
-const DISTANT: Duration = Duration::from_millis(20);
+/// A client counts as distant, and gets wider windows, if each window of a request needs this long to arrive.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// This many bytes on a connection count as progress for all its uploads, which take turns on the link. Pings
 /// and lease renewals alone stay below it.
-const FRAME_BYTES: u64 = 16 << 10;
+const PROGRESS_BYTES: u64 = 16 << 10;
 
 /// Awaits the `memory` for a body of at most `length` bytes. What is read meanwhile stays in `body`.
 ///
@@ -45,19 +51,20 @@ pub async fn wait_for_memory<T>(
     length: usize,
     memory: impl Future<Output = T>,
 ) -> Result<T, Overloaded> {
-    let held_back = length.saturating_sub(budget.window_of(connection));
-    if held_back == 0 {
+    // A request that fits into the window of its stream arrives in full, and so cannot block a proxy.
+    let beyond_window = length.saturating_sub(budget.window_of(connection));
+    if beyond_window == 0 {
         return Ok(memory.await);
     }
-    let mut ahead = Vec::new();
+    let mut read_so_far = Vec::new();
     let read_ahead = async {
-        let _room = Box::pin(room_once_blocked(budget, connection, body, held_back)).await?;
-        ahead.reserve_exact(length);
+        let _room = Box::pin(room_once_blocked(budget, connection, body, beyond_window)).await?;
+        read_so_far.reserve_exact(length);
         // A body that has failed also ends early for its next reader.
-        while ahead.len() < length
+        while read_so_far.len() < length
             && let Some(Ok(frame)) = body.frame().await
         {
-            ahead.extend_from_slice(&frame.into_data().unwrap_or_default());
+            read_so_far.extend_from_slice(&frame.into_data().unwrap_or_default());
             connection.arrivals().steps.fetch_add(1, Relaxed);
         }
         std::future::pending().await
@@ -67,7 +74,7 @@ pub async fn wait_for_memory<T>(
         memory = memory => Ok(memory),
         refusal = read_ahead => refusal,
     };
-    body.put_back(ahead);
+    body.put_back(read_so_far);
     outcome
 }
 
@@ -79,31 +86,35 @@ async fn room_once_blocked(
     bytes: usize,
 ) -> Result<Permit, Overloaded> {
     let client = Client { connection: connection.clone(), user: String::new(), class: Class::Normal };
-    let own = connection.arrivals();
+    let own_uploads = connection.arrivals();
     let mut buffered = None;
+    // The consecutive ticks in which the uploads of this connection have made no progress.
     let mut ticks = 0;
     loop {
         // Bytes that arrive for this waiting request are progress too: a slow link can be busy for long with
         // filling the windows of such requests.
         if buffered.replace(body.buffered()) != buffered {
-            own.steps.fetch_add(1, Relaxed);
+            own_uploads.steps.fetch_add(1, Relaxed);
         }
         // Watch the uploads of this connection or, if it has none, those of all connections. A proxy may
         // spread the requests of one client over several connections.
-        let is_own = own.open.load(Relaxed) > 0;
-        let awaited = if is_own { own } else { budget.arrivals() };
+        let is_own = own_uploads.open.load(Relaxed) > 0;
+        let awaited = if is_own { own_uploads } else { budget.arrivals() };
         let [steps, stops, long_stops] =
-            [&awaited.steps, &awaited.stops, &own.long_stops].map(|count| count.load(Relaxed));
+            [&awaited.steps, &awaited.stops, &own_uploads.long_stops].map(|count| count.load(Relaxed));
         sleep(TICK).await;
         let has_stopped = awaited.open.load(Relaxed) > 0 && awaited.steps.load(Relaxed) == steps;
         ticks = if has_stopped && is_own { ticks + 1 } else { 0 };
         // Share the finding with all waiting requests. Reading this request lets the uploads advance a
         // little, which would hide the stall from the others.
         awaited.stops.fetch_add(has_stopped.into(), Relaxed);
-        own.long_stops.fetch_add((ticks == BLOCKED_TICKS).into(), Relaxed);
-        // Also charge a request that has sent more than its window. h2 permits that, because it is configured
-        // with the wider window (see `http2/credit.rs`).
-        if own.long_stops.load(Relaxed) > long_stops || body.buffered() > budget.window_of(connection) {
+        own_uploads.long_stops.fetch_add((ticks == BLOCKED_TICKS).into(), Relaxed);
+        // After a long stop the request must be read, or else be refused: `charge` fails if memory is short.
+        // The same applies if the client has sent more than its announced window, which h2 permits because
+        // its own limit is wider (see `http2/credit.rs`). After a short stop, the request is read only if
+        // there is spare memory.
+        if own_uploads.long_stops.load(Relaxed) > long_stops || body.buffered() > budget.window_of(connection)
+        {
             return budget.charge(Resource::Queue, &client, bytes);
         }
         if awaited.stops.load(Relaxed) > stops
@@ -140,6 +151,8 @@ impl Upload {
         upload
     }
 
+    /// Applies `change` to the counters of the connection and of the budget, if other requests may be waiting
+    /// for this upload's memory.
     fn count<T>(&self, change: impl Fn(&Arrivals) -> T) {
         if self.is_shared {
             change(self.connection.arrivals());
@@ -158,7 +171,7 @@ impl Upload {
     pub fn poll_stalled(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         while !self.budget.should_cancel_upload(&self.connection, self.stall.seconds) {
             ready!(self.stall.poll_tick(context));
-            if self.connection.received() >= self.received + FRAME_BYTES {
+            if self.connection.received() >= self.received + PROGRESS_BYTES {
                 (self.stall.seconds, self.received) = (0, self.connection.received());
             }
         }
@@ -177,7 +190,8 @@ impl Drop for Upload {
         if let Some(per_window) =
             self.began.elapsed().checked_div((self.arrived / self.budget.stream_window()) as u32)
         {
-            self.budget.settle_window(&self.connection, per_window >= DISTANT);
+            // Fixes the size of this connection's windows, unless an earlier upload has done so.
+            self.budget.settle_window(&self.connection, per_window >= DISTANT_ROUND_TRIP);
         }
     }
 }

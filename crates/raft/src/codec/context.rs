@@ -33,8 +33,9 @@ const LOG_END_QUERY: &[u8] = b"end of log";
 /// The context of a heartbeat or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HeartbeatContext {
-    /// The number of a read round (zero if there is none), and the leader's [history](crate::History). A
-    /// response may add how far the follower has `synced`.
+    /// The number of a read round (zero if there is none), and a summary of the leader's recent terms
+    /// ([`crate::History`]), with one *run* per term. A response may add the index up to which the follower
+    /// has `synced` its log.
     Round { number: u64, terms: Option<Terms>, synced: Option<Index> },
     /// The leader has synced its log up to this index. A follower responds only if it does not use
     /// announcements.
@@ -46,11 +47,13 @@ pub(crate) enum HeartbeatContext {
 /// The context of a request for a read index or of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadContext {
-    /// A read that a follower has forwarded. With the confirmation, the request also counts as that
-    /// follower's response to a heartbeat. It names the follower and its term, because the message has no
-    /// term and may be forwarded.
+    /// A read that a follower has forwarded. `incarnation` identifies the follower's process, and `number`
+    /// the read. With a `confirmation`, the request also counts as that follower's response to a heartbeat.
+    /// The confirmation names the follower and its term, because the message has no term and may be forwarded
+    /// again.
     Forwarded { incarnation: u64, number: u64, confirmation: Option<(NodeId, Term)> },
-    /// Asks the leader to forget what the sender has acknowledged.
+    /// The request, with this number, of a member that has lost entries: the leader is to forget what that
+    /// member has acknowledged.
     Recovery(u64),
     /// Asks for the end of the log, if the receiver has these incoming and outgoing voters. The response adds
     /// `last_term`.

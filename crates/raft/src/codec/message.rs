@@ -1,5 +1,7 @@
 //! Messages as bytes. Fields that are zero are not written, except for those that every message has; etcd's
-//! readers accept both, and its writers differ between versions.
+//! readers accept both, and its writers differ between versions. The numbers in this file are the field
+//! numbers of `raftpb.Message`, which [`RawMessage::read`] lists by name, and its message types. A [`Head`]
+//! is a small buffer of encoded fields.
 
 use super::state::bounded;
 use super::{DecodeError, Fields, Head, Value, entry_head};
@@ -68,7 +70,7 @@ pub fn write_message(message: &Message, mut put: impl FnMut(&[u8])) {
             head.some(5, request.last_term.0);
             head.some(6, request.last_index.0);
             put(&head);
-            put_some_bytes(&mut put, 12, if request.transfer { CAMPAIGN_TRANSFER } else { &[] });
+            put_unless_empty(&mut put, 12, if request.transfer { CAMPAIGN_TRANSFER } else { &[] });
         }
         Body::VoteResponse(reply) | Body::PreVoteResponse(reply) => {
             head.some(5, reply.commit_term.0);
@@ -78,16 +80,16 @@ pub fn write_message(message: &Message, mut put: impl FnMut(&[u8])) {
         }
         Body::Snapshot(snapshot) => {
             put(&head);
-            put_some_bytes(&mut put, 9, &snapshot.encode());
+            put_unless_empty(&mut put, 9, &snapshot.encode());
         }
         Body::Heartbeat { commit, context } => {
             head.some(8, commit.0);
             put(&head);
-            put_some_bytes(&mut put, 12, context);
+            put_unless_empty(&mut put, 12, context);
         }
         Body::HeartbeatResponse { context } => {
             put(&head);
-            put_some_bytes(&mut put, 12, context);
+            put_unless_empty(&mut put, 12, context);
         }
         Body::TransferLeader | Body::TimeoutNow => put(&head),
         Body::ReadIndex { context } => {
@@ -123,7 +125,7 @@ fn type_number(body: &Body) -> u64 {
 
 fn put_entries(put: &mut impl FnMut(&[u8]), entries: &[Entry]) {
     for entry in entries {
-        put_field_7(put, &entry_head(entry), &entry.data);
+        put_entry_field(put, &entry_head(entry), &entry.data);
     }
 }
 
@@ -131,11 +133,11 @@ fn put_entries(put: &mut impl FnMut(&[u8]), entries: &[Entry]) {
 fn put_context_entry(put: &mut impl FnMut(&[u8]), context: &[u8]) {
     let mut entry = Head::default();
     entry.length(4, context.len());
-    put_field_7(put, &entry, context);
+    put_entry_field(put, &entry, context);
 }
 
 /// Writes an entry, given as its head and its payload.
-fn put_field_7(put: &mut impl FnMut(&[u8]), head: &Head, payload: &[u8]) {
+fn put_entry_field(put: &mut impl FnMut(&[u8]), head: &Head, payload: &[u8]) {
     let mut all = Head::default();
     all.length(7, head.len() + payload.len());
     all.append(head);
@@ -143,7 +145,7 @@ fn put_field_7(put: &mut impl FnMut(&[u8]), head: &Head, payload: &[u8]) {
     put(payload);
 }
 
-fn put_some_bytes(put: &mut impl FnMut(&[u8]), field: u8, bytes: &[u8]) {
+fn put_unless_empty(put: &mut impl FnMut(&[u8]), field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         let mut head = Head::default();
         head.length(field, bytes.len());
@@ -197,6 +199,7 @@ impl<'a> RawMessage<'a> {
 
     /// Validates the fields, and converts them to a [`Message`].
     fn into_message(self) -> Result<Message, DecodeError> {
+        // etcd sends such a heartbeat to keep an idle stream open.
         if (self.kind, self.to, self.from) == (HEARTBEAT, 0, 0) {
             return Err(DecodeError::Idle);
         }
@@ -214,11 +217,11 @@ impl<'a> RawMessage<'a> {
         let term = Term(self.term);
         let body = self.body()?;
         // Proposals and read requests are valid in any term.
-        let outside_terms = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
-        if !outside_terms && term == Term(0) {
+        let is_valid_in_any_term = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
+        if !is_valid_in_any_term && term == Term(0) {
             return Err(DecodeError::Senseless("the term is missing"));
         }
-        Ok(Message { to, from, term: if outside_terms { Term(0) } else { term }, body })
+        Ok(Message { to, from, term: if is_valid_in_any_term { Term(0) } else { term }, body })
     }
 
     fn body(self) -> Result<Body, DecodeError> {

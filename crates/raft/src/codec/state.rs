@@ -1,4 +1,5 @@
-//! Entries, hard states and snapshots as bytes.
+//! Entries, hard states and snapshots as bytes. The numbers are the field numbers of `raftpb`'s messages. A
+//! [`Head`] is a small buffer of encoded fields, and [`Fields`] iterates over the fields in encoded bytes.
 
 use super::{DecodeError, Fields, Head, Value, put_bytes, put_number};
 use crate::types::{

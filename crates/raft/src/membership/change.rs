@@ -100,7 +100,8 @@ impl ConfChangeV2 {
         self.transition == Transition::Auto && self.changes.is_empty()
     }
 
-    /// Whether the leader leaves the joint configuration by itself, if this change enters one.
+    /// `None` if this change enters no joint configuration. Otherwise, whether the leader leaves that
+    /// configuration automatically.
     pub fn enters_joint(&self) -> Option<bool> {
         match self.transition {
             Transition::Auto => (self.changes.len() > 1).then_some(true),

@@ -88,9 +88,9 @@ impl ConfState {
     /// If the change does not fit this configuration; then nothing changes, on every member alike.
     pub fn changed(&self, change: &ConfChangeV2) -> Result<ConfState, MembershipError> {
         let next = match change.enters_joint() {
-            _ if change.leaves_joint() => self.left()?,
+            _ if change.leaves_joint() => self.leave_joint()?,
             _ if self.is_joint() => return Err(MembershipError::AlreadyJoint),
-            Some(auto_leave) => self.joined(auto_leave, &change.changes)?,
+            Some(auto_leave) => self.enter_joint(auto_leave, &change.changes)?,
             None => self.simply_changed(&change.changes)?,
         };
         next.check()?;
@@ -100,12 +100,12 @@ impl ConfState {
     fn simply_changed(&self, changes: &[Change]) -> Result<ConfState, MembershipError> {
         let mut next = self.clone();
         next.edit(changes)?;
-        let came = next.voters.iter().filter(|id| !self.voters.contains(id)).count();
-        let went = self.voters.iter().filter(|id| !next.voters.contains(id)).count();
-        if came + went > 1 { Err(MembershipError::TooMuchAtOnce) } else { Ok(next) }
+        let added = next.voters.iter().filter(|id| !self.voters.contains(id)).count();
+        let removed = self.voters.iter().filter(|id| !next.voters.contains(id)).count();
+        if added + removed > 1 { Err(MembershipError::TooMuchAtOnce) } else { Ok(next) }
     }
 
-    fn joined(&self, auto_leave: bool, changes: &[Change]) -> Result<ConfState, MembershipError> {
+    fn enter_joint(&self, auto_leave: bool, changes: &[Change]) -> Result<ConfState, MembershipError> {
         if self.voters.is_empty() {
             return Err(MembershipError::NoVoters);
         }
@@ -116,7 +116,7 @@ impl ConfState {
         Ok(next)
     }
 
-    fn left(&self) -> Result<ConfState, MembershipError> {
+    fn leave_joint(&self) -> Result<ConfState, MembershipError> {
         if !self.is_joint() {
             return Err(MembershipError::NotJoint);
         }

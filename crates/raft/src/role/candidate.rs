@@ -46,6 +46,8 @@ impl Role {
             follower.age_forwarded_reads(state);
         }
         let is_writing = state.is_writing_vote() && self.leader(state).is_none();
+        // The election timer pauses while the term or vote is being written. The write's duration extends
+        // later timeouts.
         state.vote_delay.tick(is_writing);
         if is_writing {
             return;
@@ -71,6 +73,7 @@ impl Role {
             Role::Candidate(Candidate { round: Round::Pre, .. }) => state.election_timeout,
             _ => state.vote_delay.extend(state.election_timeout, election_ticks),
         };
+        // A member that declines the leadership lets the others campaign first.
         timeout + if state.declines { 2 * election_ticks } else { 0 }
     }
 
@@ -83,8 +86,9 @@ impl Role {
         let members = state.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
         (state.election_elapsed, state.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
-        // This is also set if the member knows no members yet: the timeout is drawn anew once a leader makes
-        // contact.
+        // Pre-votes are retried at this interval, once every member has had its turn. It is set even if no
+        // members are known yet, since a nonzero value also makes the next contact with a leader restore the
+        // normal timeout.
         state.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
         if rank == 0 && state.may_campaign() && !state.declines {
             let round = state.first_round();
@@ -94,6 +98,7 @@ impl Role {
 
     /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum
     /// of an older configuration might be none in the present one.
+    /// A campaign that has to wait is abandoned after `ticks`.
     pub(crate) fn try_campaign(&mut self, state: &mut State, round: Round, ticks: u64) {
         if matches!(self, Role::Leader(_)) {
             return;
@@ -107,6 +112,8 @@ impl Role {
 
     fn start_campaign(&mut self, state: &mut State, round: Round) {
         state.dirty = true;
+        // A candidate that returns to the pre-vote keeps the votes of its timed-out election, which late
+        // votes may still win.
         let earlier_votes = match (&mut *self, round) {
             (Role::Candidate(Candidate { round: Round::Pre, earlier_votes: votes, .. }), Round::Pre)
             | (Role::Candidate(Candidate { votes, .. }), Round::Pre) => std::mem::take(votes),

@@ -29,12 +29,15 @@ pub(crate) struct Follower {
 pub(crate) struct ForwardedRead {
     id: ReadId,
     number: u64,
+    /// The age of the read.
     ticks: u64,
     /// This member's commit index when the read began.
     commit: Index,
-    /// The read index that the leader returned without a round of heartbeats, because the request carried a
-    /// confirmation. It may cover entries that only the leader has, so the read waits until it is committed.
+    /// The read index, if the leader returned it without a round of heartbeats because the request itself
+    /// confirmed the leader's term. It may cover entries that only the leader has, so the read waits until it
+    /// is committed.
     index: Option<Index>,
+    /// Whether the request was sent a second time, without the confirmation.
     is_repeated: bool,
 }
 
@@ -76,6 +79,8 @@ impl Role {
                 follower.step_append(state, from, (prev_index, prev_term), entries, commit);
             }
             Body::Heartbeat { commit, context } => match HeartbeatContext::decode(&context) {
+                // The leader announces how far its log is synced. A follower that uses the quorum shortcuts
+                // commits what both have synced, and sends no response.
                 HeartbeatContext::Announcement(index) if state.counts_itself() => {
                     follower.announced = follower.announced.max(Some((state.term, index)));
                     follower.commit_announced(state);
@@ -155,20 +160,23 @@ impl Follower {
         state.election_elapsed = 0;
         state.vote_delay = VoteDelay::default();
         if state.prevote_retry > 0 {
-            // There is a leader after all.
+            // This member was retrying pre-votes quickly because it believed the leader gone. The normal
+            // timeout applies again.
             state.prevote_retry = 0;
             state.draw_election_timeout();
         }
         self.leader = Some(leader);
     }
 
-    /// A heartbeat commits what the leader believes this member has. A disk that was rolled back may have
-    /// other entries there, so the logs must be known to match: by an entry of the leader's term, or by an
-    /// append to this process.
+    /// Handles the commit index of a heartbeat, which covers the entries that the leader believes this member
+    /// has. A disk that was rolled back may have other entries there. So they are committed only if the logs
+    /// are known to match: this log ends with an entry of the leader's term, or this process has accepted an
+    /// append up to there.
     fn step_heartbeat_commit(&mut self, state: &mut State, leader: NodeId, commit: Index) {
         if state.log.last_term() == state.term || commit <= self.matched.max(state.log.commit()) {
             state.log.commit_to(commit);
         } else {
+            // Asks the leader for an append, which shows whether the logs match.
             state.request_probe(leader);
         }
     }
@@ -235,8 +243,9 @@ impl Follower {
         }
         let asked = forwarded.iter().position(|read| read.number == number);
         if let Some(asked) = asked {
-            // The read index covers all that was committed when the read began, unless the leader lacks some
-            // of it.
+            // A read index covers all that was committed when the read began. A lower one shows that the
+            // leader lacks committed entries, which is reported only if logs are compared
+            // (`Raft::compare_logs`).
             if index < forwarded[asked].commit && state.log.history().is_some() {
                 return false;
             }

@@ -24,6 +24,7 @@ pub(crate) struct Leader {
     pub(crate) progress: BTreeMap<NodeId, Progress>,
     pub(crate) reads: ReadQueue,
     pub(crate) since_heartbeat: u64,
+    /// Ticks since the last check that a quorum is active.
     since_check: u64,
     pub(crate) transfer: Option<Transfer>,
     /// No configuration change is appended before this index is applied. A new leader does not know whether
@@ -32,13 +33,13 @@ pub(crate) struct Leader {
     pub(crate) pending_conf: Index,
     /// Bytes of payload after the commit index.
     uncommitted: usize,
-    /// Set while a leader that has lost its vote still leads.
+    /// Set while this member still leads although it is no longer a voter.
     retiring: Option<Retiring>,
     /// The member whose proposal was appended last.
     pub(crate) last_proposer: NodeId,
     /// The latency of this member's own disk.
     pub(crate) latency: Latency,
-    /// See [`Raft::rank_successors`].
+    /// The possible successors, best first: see [`Raft::rank_successors`].
     pub(crate) ranking: Vec<NodeId>,
 }
 
@@ -64,15 +65,15 @@ impl Raft {
         let [voters, outgoing] = self.state.membership.sides();
         // Never in a joint configuration, whose quorums need more members, nor while this member's own disk
         // is behind, so that its copy does not count.
-        let counts =
+        let own_copy_counts =
             voters.contains(&self.state.config.id) && self.state.log.stable() >= self.state.log.commit();
-        if !outgoing.is_empty() || !counts {
+        if !outgoing.is_empty() || !own_copy_counts {
             return false;
         }
         let merit = |id: NodeId| {
             let matched = leader.progress.get(&id).map_or(Index(0), |progress| progress.matched);
-            let asks = leader.last_proposer == id && matched >= self.state.log.commit();
-            (voters.contains(&id), asks, matched, std::cmp::Reverse(id))
+            let is_last_proposer = leader.last_proposer == id && matched >= self.state.log.commit();
+            (voters.contains(&id), is_last_proposer, matched, std::cmp::Reverse(id))
         };
         let own = merit(id);
         let others = voters.iter().filter(|other| **other != self.state.config.id);
@@ -132,7 +133,9 @@ impl Role {
             return;
         }
         if leader.is_confirmed_by(state, from, &read) {
-            // The member may have been upgraded, or have recovered.
+            // The request carries the follower's confirmation of this term, which completes a quorum. It also
+            // shows that the follower uses announcements now, even if it has ignored them before an upgrade
+            // or during a recovery.
             leader.progress.entry(from).and_modify(|progress| progress.announced.is_ignored = false);
             state.send(from, Body::ReadIndexResponse { index: leader.read_index(state), context });
         } else {
@@ -203,10 +206,11 @@ impl Leader {
         }
         if self.since_check >= state.config.election_ticks {
             self.since_check = 0;
+            // Transfers the leadership if a preferred member can take over.
             self.offer_leadership(state);
             // Planted: lead-without-quorum.
-            let unheard = state.config.check_quorum && !self.quorum_is_active(state);
-            if unheard && !planted::is("lead-without-quorum") {
+            let has_lost_quorum = state.config.check_quorum && !self.quorum_is_active(state);
+            if has_lost_quorum && !planted::is("lead-without-quorum") {
                 state.dirty = true;
                 return false;
             }
@@ -218,6 +222,7 @@ impl Leader {
         if self.since_heartbeat >= state.config.heartbeat_ticks {
             state.dirty |= !self.progress.is_empty() || self.reads.len() > 0;
             self.since_heartbeat = 0;
+            // Each follower may again be checked once for lost appends in the new heartbeat interval.
             self.progress.values_mut().for_each(|progress| progress.suspected = false);
             if let Some(transfer) = &mut self.transfer {
                 transfer.sent_timeout_now = false;
@@ -328,9 +333,9 @@ impl Leader {
 
     fn advance_reads(&mut self, state: &mut State) {
         // Planted: read-before-first-commit.
-        let knows =
+        let has_committed_in_term =
             state.log.matches(state.log.commit(), state.term) || planted::is("read-before-first-commit");
-        if self.reads.len() == 0 || !knows {
+        if self.reads.len() == 0 || !has_committed_in_term {
             return;
         }
         if self.reads.wants_round() {
@@ -377,6 +382,7 @@ impl Leader {
             state.log.matches(commit, term),
             "reads are confirmed at entry {commit}, from before term {term}"
         );
+        // True if no follower can have committed beyond `commit` by itself when the round began.
         let none_was_ahead = |round| progress.values().all(|one| one.announced.before(round) <= commit);
         self.reads.confirm(confirmed, commit, none_was_ahead, |requester, index| match requester {
             Requester::Own(id) => reads.push(ReadOutcome::Ready { id, index }),
@@ -395,7 +401,8 @@ impl Leader {
         let progress = &self.progress;
         let sides = state.membership.sides();
         match *round {
-            // Heartbeats commit no more than the receiver is known to have.
+            // A heartbeat carries the commit index only as far as the receiver has the log. So the round
+            // starts once a quorum has the removal.
             None => {
                 let matched = |id| progress.get(&id).map_or(0, |p| p.matched.0);
                 let known = state.log.matches(state.log.commit(), state.term);
@@ -407,6 +414,7 @@ impl Leader {
             Some(sent) => {
                 let echoed = |id| progress.get(&id).map_or(0, |p| p.round);
                 if reached_jointly(sides, echoed) >= sent {
+                    // A quorum knows of the commit, so the wait ends now.
                     *ticks = state.config.election_ticks;
                 }
             }

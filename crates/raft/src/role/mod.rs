@@ -66,7 +66,8 @@ impl Role {
             // A pre-vote does not change the term, and the grant of one names the term of the election in
             // question.
             Body::PreVote(_) | Body::PreVoteResponse(VoteReply { reject: false, .. }) => true,
-            // Each further message raises the term again, so that correct members meet in the end.
+            // One message raises the term by at most `TERM_LEAP`, so that no message can exhaust the terms.
+            // Each further message raises it again, so correct members still reach the same term.
             _ if message.term.0 - state.term.0 > TERM_LEAP => {
                 state.out.refused.push((message.from, Refusal::DistantTerm));
                 self.become_follower(state, Term(state.term.0 + TERM_LEAP), None);
@@ -103,13 +104,16 @@ impl Role {
     /// candidate that is still in that term must learn of the present one: with CheckQuorum, a member of a
     /// higher term could otherwise neither follow that leader nor replace it.
     pub(crate) fn respond_to_older_term(&mut self, state: &mut State, message: &Message) {
-        let leases = state.config.check_quorum || state.config.pre_vote;
+        let must_report_term = state.config.check_quorum || state.config.pre_vote;
         match &message.body {
             // Planted: silent-to-the-past.
-            Body::Append { .. } | Body::Heartbeat { .. } if leases && !planted::is("silent-to-the-past") => {
+            Body::Append { .. } | Body::Heartbeat { .. }
+                if must_report_term && !planted::is("silent-to-the-past") =>
+            {
                 state.promise(message.from, Body::AppendResponse { index: Index(0), reject: None });
             }
             Body::PreVote(_) => state.send(message.from, Body::PreVoteResponse(state.vote_reply(false))),
+            // The vote arrived after its election was abandoned, so later election timeouts are extended.
             Body::VoteResponse(_) if self.leader(state).is_none() => {
                 state.vote_delay.back_off(message.term, state.config.election_ticks);
             }
@@ -127,15 +131,18 @@ impl Role {
         request: VoteRequest,
         pre: bool,
     ) {
-        let free = state.vote == Some(from)
+        // The vote is available if it was already given to this candidate, if there is neither a vote nor a
+        // leader in this term, or for a pre-vote in a later term.
+        let is_vote_available = state.vote == Some(from)
             || state.vote.is_none() && self.leader(state).is_none()
             || pre && term > state.term;
         // Planted: learner-refuses-vote.
-        let mute = planted::is("learner-refuses-vote") && !state.membership.is_voter(state.config.id);
+        let is_planted_refusal =
+            planted::is("learner-refuses-vote") && !state.membership.is_voter(state.config.id);
         // §5.4.1, planted: vote-for-shorter-log.
-        let complete = planted::is("vote-for-shorter-log")
+        let is_log_current = planted::is("vote-for-shorter-log")
             || state.log.is_up_to_date(request.last_index, request.last_term);
-        let grant = free && complete && !mute;
+        let grant = is_vote_available && is_log_current && !is_planted_refusal;
         // A grant has the term of the request, which the sender of a pre-vote has not entered yet. A refusal
         // has this member's own term, so that the sender catches up.
         let term = if grant { term } else { state.term };

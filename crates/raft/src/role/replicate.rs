@@ -31,6 +31,8 @@ impl Leader {
                     break;
                 }
                 let Some(prev_term) = log.term(prev_index) else {
+                    // The entries in flight may be lost, and are no longer in memory. An empty append after
+                    // them finds out.
                     if let Flow::Replicate { check_lost: true, .. } = progress.flow
                         && let Some(prev_term) = progress.term_in_flight()
                     {
@@ -43,7 +45,8 @@ impl Leader {
                         state.out.messages.push(crate::Message { to: *id, from: me, term, body });
                     }
                     // The follower needs entries that only the disk may have. They are read only for a
-                    // follower that has responded lately.
+                    // follower that has responded lately. A member that `Raft::start` created reads no log
+                    // from disk, and sends a snapshot instead.
                     if state.started && progress.active && progress.has_room(window) {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
@@ -85,6 +88,7 @@ impl Leader {
             let known = if planted::is("commit-beyond-match") { state.log.last() } else { progress.matched };
             let commit = state.log.commit().min(known);
             progress.commit_sent = progress.commit_sent.max(commit);
+            // The summary of this log's terms is sent until the follower has echoed its current version.
             let terms = state.log.history().and_then(|history| history.terms(progress.compared));
             let context = match (self.reads.context(), terms) {
                 (None, None) => Context::default(),
@@ -123,6 +127,7 @@ impl Leader {
             }
             Body::HeartbeatResponse { context } => {
                 let beat = HeartbeatContext::decode(&context);
+                // Only a follower that does not use announcements echoes one.
                 if let HeartbeatContext::Announcement(_) = beat {
                     progress.announced.is_ignored = true;
                     return;
@@ -175,6 +180,7 @@ impl Leader {
         if progress.next_read() != prev.0 || known || !progress.has_room(window) {
             return;
         }
+        // The read may only be a step in the search for the last entry that can match the follower's log.
         if !progress.narrow((!entries.is_empty()).then_some(prev.1)) {
             return;
         }
@@ -197,9 +203,9 @@ impl Leader {
         if sent.is_some() {
             return;
         }
-        // A member refuses a snapshot whose configuration lacks it. A snapshot may end before the log in
-        // memory begins: the log on disk continues from there, and under load none might be made in time for
-        // memory.
+        // A member refuses a snapshot whose configuration lacks it, so such a snapshot is not sent. A
+        // snapshot that ends before the log in memory begins is sent: the log on disk continues from there,
+        // and under load no snapshot might ever be recent enough.
         if !snapshot.meta.conf_state.contains(to) {
             return progress.snapshot_lost();
         }

@@ -30,6 +30,7 @@ impl Raft {
     pub fn hand_over(&mut self) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let is_faster = |_, progress: &Progress| {
+            // `silent` counts the ticks since the member's last response.
             progress.matched > self.state.log.stable()
                 && progress.silent < self.state.config.election_ticks
                 && FASTER * progress.latency.ticks() <= leader.latency.ticks()
@@ -113,6 +114,7 @@ impl Leader {
         let election_ticks = state.config.election_ticks;
         let successor = self.best_successor(state, |id, progress| {
             let is_current = progress.matched >= state.log.commit().max(Index(1));
+            // A preferred member is better only if its disk syncs within half an election timeout.
             let is_better = state.preference(id) < state.preference(state.config.id)
                 && 2 * progress.latency.ticks() <= election_ticks;
             is_current
@@ -125,6 +127,8 @@ impl Leader {
         }
     }
 
+    /// Starts a transfer on this leader's own initiative, and records it so that further attempts with `to`
+    /// back off.
     fn offer(&mut self, state: &mut State, to: NodeId) {
         state.offers.record(to, state.config.election_ticks);
         state.dirty = true;

@@ -216,6 +216,7 @@ impl<M: Member> World<M> {
         let end = self.now + CALM_TICKS;
         while self.now < end {
             self.now += 1;
+            // The last quarter has no proposals, so that all members can catch up.
             if self.now + CALM_TICKS / 4 < end && self.one_in(4) {
                 self.propose();
             }
@@ -357,6 +358,7 @@ impl<M: Member> World<M> {
             return Ok(());
         };
         let mut messages = member.work().map_err(|error| format!("member {id} stops: {error}"))?;
+        // One copy of the member's files for each write that it has reported as durable.
         let mut images = member.raft().images();
         for image in &images {
             self.check_restart(id, image)?;
@@ -364,6 +366,8 @@ impl<M: Member> World<M> {
         self.check_state(id, &mut member)?;
         if crash {
             drop(member);
+            // The crash happens right after a random one of these writes: later messages and file changes are
+            // undone.
             if !images.is_empty() {
                 let last = images.swap_remove(self.rng.below(images.len() as u64) as usize);
                 messages.truncate(last.sent);

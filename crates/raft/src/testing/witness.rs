@@ -35,7 +35,7 @@ pub(crate) struct Promise {
     last: (Index, Term),
     entries: Vec<Entry>,
     /// True if no other write is under way, so that there must be nothing else.
-    whole: bool,
+    is_only_write: bool,
 }
 
 impl Witness {
@@ -54,7 +54,7 @@ impl Witness {
             hard_state: log.writes.durable(),
             last: (stable, log.term(stable).unwrap_or_default()),
             entries: log.slice(log.begin().next(), usize::MAX),
-            whole: log.writes.last_synced().is_none(),
+            is_only_write: log.writes.last_synced().is_none(),
         };
         let files = Files::read(&self.directory).unwrap_or_default();
         self.images.push(CrashImage { files, sent: self.sent, promise });
@@ -86,7 +86,7 @@ impl Promise {
             let _ = write!(what, "a log that ends at entry {}", log.last());
         } else if let Some(entry) = self.entries.iter().find(differs) {
             let _ = write!(what, "another entry {}", entry.index);
-        } else if self.whole && log.last() > index {
+        } else if self.is_only_write && log.last() > index {
             let _ = write!(what, "entries {} to {}, which were replaced", index.next(), log.last());
         } else {
             return None;

@@ -30,6 +30,7 @@ impl Alarms {
     /// The name of a kind of alarm; `NONE` for an unknown one.
     pub fn name(alarm: i32) -> &'static str {
         match alarm {
+            // Cairn's own alarm, for a member whose repair cannot proceed, is not in etcd's enum.
             crate::REPAIR_BLOCKED => "REPAIR_BLOCKED",
             _ => AlarmType::try_from(alarm).unwrap_or(AlarmType::None).as_str_name(),
         }

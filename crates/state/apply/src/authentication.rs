@@ -79,6 +79,8 @@ impl Machine {
             A::UserList => Ok(AuthReply::Users(auth.read(|store| store.users()))),
             A::RoleList => Ok(AuthReply::Roles(auth.read(|store| store.roles()))),
         };
+        // The auth store has collected the rows that the command changed. They are written with the next
+        // seal.
         self.ops.extend(auth.change(|store| store.take_ops()));
         Ok(reply?)
     }
@@ -96,6 +98,8 @@ impl Machine {
         if self.auth.read(|store| store.password_hash(&request.name)).is_none() {
             return Err(Error::AuthFailed.into());
         }
+        // The random part is empty if the member issues signed tokens, which are not stored. `index` is the
+        // index of the entry that is being applied, which becomes part of the token.
         let letters = &request.simple_token;
         let index = self.applied().0.next().0;
         let token = if letters.is_empty() {

@@ -96,6 +96,8 @@ impl Cluster {
             if let Err(failure) = cluster.load_removed(key) {
                 damaged = Some(failure);
             }
+            // If a repair has removed the member, the row's value is that repair as JSON. Other values do not
+            // parse.
             cluster.repairs.extend(Member::parse_row_key(key).zip(from_json(value)));
         })?;
         if let Some(version) = tables.get(Table::Cluster, CLUSTER_VERSION)? {
@@ -116,6 +118,7 @@ impl Cluster {
                 None => damaged = Some(damage(Table::Cluster, lineage::ROW)),
             }
         }
+        // The raft configuration is stored together with the applied index.
         if let Some(json) = tables.position().conf_state {
             match read_conf_state(&json) {
                 Some(conf_state) => cluster.conf_state = conf_state,
@@ -219,6 +222,7 @@ impl Cluster {
         })?;
         let Some(member) = member else {
             let [deleted, mut removed] = self.remove(id);
+            // A removal for a repair carries the repair as its context, which becomes the value of the row.
             if let Some(repair) = from_json::<Repair>(&change.context) {
                 removed.value = Some(to_json(&repair));
                 self.repairs.insert(id, repair);
@@ -264,6 +268,7 @@ impl Cluster {
         if after > before && after > max_learners { Err(Rejection::TooManyLearners) } else { Ok(()) }
     }
 
+    /// Validates the promotion of the learner `id`, and returns the member as a voter.
     fn promoted(&self, id: u64, kind: ChangeKind) -> Result<Member, ChangeError> {
         let member = self.members.get(&id).ok_or(Rejection::MemberNotFound)?;
         if !member.is_learner {
@@ -275,6 +280,7 @@ impl Cluster {
         Ok(Member { is_learner: false, ..member.clone() })
     }
 
+    /// Validates the addition of the member `new`, and returns it.
     fn added(&self, id: u64, kind: ChangeKind, new: Member) -> Result<Member, ChangeError> {
         // A fenced cluster accepts no new member, which might run a version that ignores the fence.
         if self.lineage.fence.is_some() {

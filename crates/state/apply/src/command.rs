@@ -43,12 +43,15 @@ pub(crate) enum Command {
     ClusterVersionSet(ClusterVersionSetRequest),
     ClusterMemberAttrSet(ClusterMemberAttrSetRequest),
     DowngradeInfoSet(DowngradeInfoSetRequest),
+    /// Sets the cluster's incarnation, if the current one is `replaces`.
     SetIncarnation {
         incarnation: u64,
         replaces: u64,
     },
+    /// Raises or lifts the fence, or hands over to a replica.
     ChangeFence(ChangeFence),
     Tenancy(TenancyChange),
+    /// Changes the record of where the backups are and how they are protected.
     Backups(backups::Change),
     /// Does nothing; etcd's own tests write it.
     DowngradeVersionTest,
@@ -93,6 +96,7 @@ impl Command {
             Self::Authentication(Authentication::RoleAdd(request)) => &request.name,
             _ => return Ok(()),
         };
+        // A name that is not UTF-8 is held in escaped form. etcd stores its original bytes.
         match api::raw_text::unescape(name).len() {
             ..=NAME_BYTES => Ok(()),
             length => Err(format!("a user or role name of {length} bytes (the limit is {NAME_BYTES})")),
@@ -199,7 +203,9 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     let header = request.header.take().unwrap_or_default();
     let id = if request.id == 0 { header.id } else { request.id };
     let caller = Caller { user: header.username, revision: header.auth_revision };
-    let command = match first_of(request) {
+    let command = match first_command(request) {
+        // Most of Cairn's own commands accompany an empty lease checkpoint, which etcd applies without
+        // effect.
         Some(Command::LeaseCheckpoint(empty)) if empty.checkpoints.is_empty() => {
             extension(data).unwrap_or(Command::LeaseCheckpoint(empty))
         }
@@ -220,13 +226,14 @@ fn extension(data: &[u8]) -> Option<Command> {
     }
     match state? {
         StateChange { backups, .. } if !backups.is_empty() => from_json(&backups).map(Command::Backups),
+        // 0 is no valid incarnation, and means that the field is not set.
         StateChange { incarnation: 0, tenancy_change, .. } => tenancy_change.map(Command::Tenancy),
         StateChange { incarnation, replaces, .. } => Some(Command::SetIncarnation { incarnation, replaces }),
     }
 }
 
 /// The command in a request. If several fields are set, the first in etcd's order counts.
-fn first_of(request: InternalRaftRequest) -> Option<Command> {
+fn first_command(request: InternalRaftRequest) -> Option<Command> {
     /// Returns from the enclosing function with the command of the first listed field that is set.
     macro_rules! first {
             ($($field:ident => $command:expr,)+) => {
@@ -270,6 +277,7 @@ fn first_of(request: InternalRaftRequest) -> Option<Command> {
     None
 }
 
+/// Turns a constructor of [`Authentication`] into a constructor of [`Command`].
 fn of<T>(kind: impl Fn(T) -> Authentication) -> impl Fn(T) -> Command {
     move |request| Command::Authentication(kind(request))
 }
@@ -277,7 +285,7 @@ fn of<T>(kind: impl Fn(T) -> Authentication) -> impl Fn(T) -> Command {
 /// Describes a request without a known command.
 fn unknown(data: &[u8]) -> String {
     let numbers: Vec<String> =
-        fields(data).filter(|field| !KNOWN.contains(field)).map(|n| n.to_string()).collect();
+        fields(data).filter(|field| !NON_COMMAND_FIELDS.contains(field)).map(|n| n.to_string()).collect();
     match numbers.as_slice() {
         [] => "an empty request".to_owned(),
         numbers => format!("a request of an unknown type (protobuf field {})", numbers.join(", ")),
@@ -285,7 +293,7 @@ fn unknown(data: &[u8]) -> String {
 }
 
 /// The fields of a request that are not commands: id and header.
-const KNOWN: [u32; 2] = [1, 100];
+const NON_COMMAND_FIELDS: [u32; 2] = [1, 100];
 
 /// The field numbers in a valid protobuf message.
 fn fields(mut data: &[u8]) -> impl Iterator<Item = u32> {

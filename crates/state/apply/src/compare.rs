@@ -39,16 +39,17 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
         }
         range => range,
     };
-    let mut is_first = true;
+    // Stays true until a key is found, and so detects an empty range.
+    let mut has_no_keys = true;
     if !needs_value {
         let number = number(compare);
         let accepted = accepted(compare);
         let all = reader.all_keys(&remaining, |info| {
-            is_first = false;
+            has_no_keys = false;
             let numbers = [info.version, info.create_revision, info.mod_revision.main, info.lease];
             accepted.contains(number.map_or(Ordering::Equal, |(field, other)| numbers[field].cmp(&other)))
         })?;
-        return Ok(if is_first { holds_without_keys() } else { all });
+        return Ok(if has_no_keys { holds_without_keys() } else { all });
     }
     loop {
         let query = RangeQuery { limit: KEYS_PER_BATCH, ..RangeQuery::new(remaining.clone()) };
@@ -58,10 +59,10 @@ fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
         }
         match found.records.last() {
             Some(last) if found.more => remaining = after(&remaining, &last.key()),
-            None if is_first => return Ok(holds_without_keys()),
+            None if has_no_keys => return Ok(holds_without_keys()),
             _ => return Ok(true),
         }
-        is_first = false;
+        has_no_keys = false;
     }
 }
 

@@ -74,6 +74,8 @@ impl StoredMembers {
         Membership { cluster: self.rows.clone(), ..Membership::default() }
     }
 
+    /// What the database shows about a member ID: by raft's configuration if it is stored, else by the
+    /// buckets.
     fn evidence(&self, id: u64) -> Evidence {
         let role = |conf: &ConfState| match conf.contains(NodeId(id)) {
             true if conf.learners.contains(&NodeId(id)) => Some(Evidence::Learner),
@@ -230,6 +232,8 @@ impl Membership {
         if replayed == recorded || is_restored {
             return Ok(self);
         }
+        // Clusters of 3.6 and later are those that store a storage version. There etcd relies on the buckets,
+        // so they win over the replay if they agree with the stored configuration.
         if self.version().is_some_and(cluster::stores_storage_version)
             && describe(&stored.rows.conf_state) == recorded
         {
@@ -293,6 +297,7 @@ pub fn convert_from_etcd(
 ) -> Result<SnapshotMeta, Failure> {
     let cluster = &members.cluster;
     let meta = SnapshotMeta { conf_state: cluster.conf_state.clone(), index, term };
+    // The new state is built in a file beside the backend's, and replaces that file when it is installed.
     let mut incoming = backend.receive(body, position(&meta), Target::Beside)?;
     let mut ops = Vec::new();
     for table in [Table::Members, Table::MembersRemoved] {

@@ -46,6 +46,7 @@ pub fn translate(state: &mut StateSnapshot, entries: &mut [Entry]) -> Result<Tra
         mvcc::compact_revision(|name| state.export.table_get(Table::Meta, name)).map_err(Failure::Store)?;
     let mut compacts = cluster.tenancy.highest_floor() > compacted;
     if compacts {
+        // Adds a compaction marker to what the snapshot writes out.
         state.export.amend(mvcc::compacted_to(cluster.tenancy.highest_floor()));
     }
     for entry in entries {

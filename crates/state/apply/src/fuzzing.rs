@@ -46,6 +46,8 @@ pub fn commands(mut script: &[u8]) {
         let (&length, rest) = rest.split_first().unwrap_or((&0, &[]));
         let (bytes, rest) = rest.split_at(usize::from(length).min(rest.len()));
         script = rest;
+        // The byte selects a wrapped request, a raw normal entry, a raw configuration change, a seal, a step
+        // of the compaction, or a joint configuration change.
         let (kind, data) = match usize::from(kind) {
             at if at < 4 * FIELDS.len() => match request(FIELDS[at % FIELDS.len()], bytes) {
                 Some(data) => (EntryKind::Normal, data),
@@ -91,6 +93,8 @@ fn request(field: u32, bytes: &[u8]) -> Option<Vec<u8>> {
     Some(data)
 }
 
+/// Whether a request passes validation. The other functions that inspect requests are called too, only to
+/// show that they do not panic.
 fn is_valid(field: u32, bytes: &[u8]) -> bool {
     match field {
         3 => RangeRequest::decode(bytes).is_ok_and(|request| {
@@ -185,11 +189,13 @@ fn row(key: &[u8], value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
+/// Splits off a byte string that is preceded by its length in one byte. Returns it and the rest.
 fn piece(bytes: &[u8]) -> (&[u8], &[u8]) {
     let (&length, rest) = bytes.split_first().unwrap_or((&0, &[]));
     rest.split_at(usize::from(length).min(rest.len()))
 }
 
+/// Encodes the buckets as a bolt file.
 fn write(buckets: &BTreeMap<&str, BTreeMap<Vec<u8>, Vec<u8>>>) -> Vec<u8> {
     let mut file = bolt::Writer::create(Cursor::new(Vec::new())).expect("memory can be written");
     for (name, pairs) in buckets {

@@ -50,6 +50,12 @@
 //! - A *repair* replaces a member's corrupt data. A *conversion* rewrites etcd's data directory in Cairn's
 //!   format.
 //! - The *lessor* holds the leases, as in etcd.
+//! - The *lineage* is a cluster's incarnation and its fence. The *tenancy* is its tenants and floors. A
+//!   fenced cluster *hands over* when it finally names the promoted replica as its successor.
+//! - A *record* is an encoded `mvccpb.KeyValue`. The *index* of `mvcc` has the metadata of every key in
+//!   memory, but no values.
+//! - An *op* (`TableOp`) is a put or a deletion of one row. The machine collects ops until the next seal.
+//! - The *running sum* is a checksum over the rows that the applied entries write, which members compare.
 //! - `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it.
 //!
 //! # Overview

@@ -27,6 +27,7 @@ const SHORT_BYTES: usize = 4 << 10;
 pub(crate) struct Lists {
     /// The lists that are not empty, with their slots.
     lists: Vec<(usize, RecordList)>,
+    /// The number of slots so far, which is the number of the next slot.
     slots: usize,
     /// The size that the response would have with all records read and decoded. If it exceeds `limit`, the
     /// response is an error.
@@ -41,6 +42,8 @@ impl Lists {
         Lists { lists: Vec::new(), slots: 0, size: 0, limit: usize::MAX }
     }
 
+    /// For a transaction, which can list the same records many times, and whose response is therefore
+    /// limited.
     pub(crate) fn of_txn() -> Lists {
         Lists { limit: TXN_RESPONSE_BYTES, ..Lists::unlimited() }
     }
@@ -65,6 +68,7 @@ impl Lists {
             self.size += selected.records.bytes() + selected.records.len() * size_of::<KeyValue>();
             self.lists.push((self.slots, selected.records));
         }
+        // Moves on to the next slot.
         self.skip();
         Ok((selected.count, selected.more))
     }

@@ -61,15 +61,19 @@ pub struct Machine {
     pub(crate) auth: Auth,
     pub(crate) cluster: Cluster,
     pub(crate) alarms: Alarms,
+    /// The copies of `cluster` and `alarms` that readers see, which are replaced after each change.
     pub(crate) shared_cluster: Published<Cluster>,
     pub(crate) shared_alarms: Published<Alarms>,
     pub(crate) options: Options,
     pub(crate) sums: Sums,
+    /// The checksum of users, roles, leases and members.
     state_sum: StateSum,
+    /// An upper bound for the bytes by which entries have enlarged the records of keys: [`Shared::growth`].
     growth: Arc<AtomicU64>,
     applied: (Index, Term),
     /// The ID of the last applied request, which each seal records: see [`Seal::last_request`].
     last_request: Option<u64>,
+    /// The index of the last entry of the last sealed batch.
     sealed: Index,
     /// Changes of tables since the last seal.
     pub(crate) ops: Vec<TableOp>,
@@ -100,6 +104,7 @@ impl Machine {
         }
         let lessor = Arc::new(Mutex::new(lessor));
         let mut users = load_authentication(&backend)?;
+        // Loading the users can itself produce rows, which are written with the first seal.
         let ops = users.take_ops();
         let auth = Auth::new(users, options.token_ttl);
         let cluster = Cluster::load(&backend)?;
@@ -189,6 +194,7 @@ impl Machine {
         self.applied = (entry.index, entry.term);
         let events = applied.events.as_ref().map(|(_, events)| events);
         if let Some(events) = events {
+            // The new records hold at most the entry's bytes, plus the revisions, version and lease of each.
             let most = entry.data.len() as u64 + events.len() as u64 * RECORD_NUMBERS;
             self.growth.store(self.growth.load(Ordering::Relaxed) + most, Ordering::Release);
         }
@@ -262,6 +268,7 @@ impl Machine {
 
     fn execute(&mut self, request: command::Request, now: Duration) -> Result<Applied, Failure> {
         let command::Request { id, caller, mut command } = request;
+        // A fence or an alarm may forbid the command.
         if let Some(rejection) = self.forbidden(&command) {
             return Ok(Applied::of(id, Err(rejection)));
         }
@@ -272,6 +279,7 @@ impl Machine {
             }
         }
         if let command::Command::Authentication(command) = &mut command {
+            // Entries that etcd 3.4 has written carry passwords in plain text.
             self.hash_plain_password(command, id);
         }
         let over_quota = self.is_over_quota(&command);

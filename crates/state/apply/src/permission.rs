@@ -73,6 +73,7 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
 /// # Errors
 /// The first missing permission.
 pub fn check_entry(shared: &Shared, entry: &Arc<[u8]>) -> Result<(), Error> {
+    // An entry that cannot be decoded names no permissions to check.
     let Ok(request) = command::read(entry) else { return Ok(()) };
     check(&shared.auth, &shared.lessor, &request.caller, &of_command(&request.command))
 }

@@ -73,6 +73,7 @@ fn metadata(info: KeyInfo) -> KeyValue {
 pub(crate) struct Pinned<'a> {
     store: &'a Store,
     revision: i64,
+    /// Set when a read has failed because `revision` itself was compacted.
     is_compacted: Cell<bool>,
 }
 

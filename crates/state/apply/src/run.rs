@@ -52,6 +52,7 @@ impl Machine {
             }
             Command::SetIncarnation { incarnation, replaces } => {
                 let lineage = &mut self.cluster.lineage;
+                // The row is written only if the command had an effect.
                 let op = lineage.set_incarnation(incarnation, replaces).then(|| lineage.row());
                 Ok(self.cluster_changed(op))
             }
@@ -81,6 +82,7 @@ impl Machine {
         // After a handover, logins are refused too. The promoted replica would not know the new token, and
         // etcd's client abandons a watch whose token is refused.
         let is_login = matches!(command, Command::Authentication(Authentication::Authenticate(_)));
+        // `successor` is set by the handover.
         if is_login && self.cluster.lineage.successor().is_some() {
             return Some(Rejection::Fenced);
         }
@@ -106,6 +108,8 @@ impl Machine {
         if cost == 0 || self.options.quota.limit().is_none() {
             return false;
         }
+        // kube-apiserver updates a counter before each compaction. That write is exempt, or a full store
+        // would never be compacted.
         if matches!(command, Command::Txn(request) if is_counter_update(request)) {
             return false;
         }
@@ -118,28 +122,28 @@ impl Machine {
 
     fn range(&mut self, request: &RangeRequest) -> CommandResult {
         check::range(request)?;
-        let mut writing = CommandTxn::new(self.writer.begin());
-        let response = writing.standalone_range(request)?;
-        writing.commit(&self.lessor, Body::Range(response))
+        let mut command_txn = CommandTxn::new(self.writer.begin());
+        let response = command_txn.standalone_range(request)?;
+        command_txn.commit(&self.lessor, Body::Range(response))
     }
 
     fn put(&mut self, request: &PutRequest) -> CommandResult {
-        let mut writing = CommandTxn::new(self.writer.begin());
-        let response = writing.standalone_put(&self.lessor, request)?;
-        writing.commit(&self.lessor, Body::Put(response))
+        let mut command_txn = CommandTxn::new(self.writer.begin());
+        let response = command_txn.standalone_put(&self.lessor, request)?;
+        command_txn.commit(&self.lessor, Body::Put(response))
     }
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> CommandResult {
-        let mut writing = CommandTxn::new(self.writer.begin());
-        let response = writing.standalone_delete(&self.lessor, request)?;
-        writing.commit(&self.lessor, Body::DeleteRange(response))
+        let mut command_txn = CommandTxn::new(self.writer.begin());
+        let response = command_txn.standalone_delete(&self.lessor, request)?;
+        command_txn.commit(&self.lessor, Body::DeleteRange(response))
     }
 
     fn txn(&mut self, request: &TxnRequest) -> CommandResult {
         let compacted = self.store.compact_revision();
-        let mut writing = CommandTxn::new(self.writer.begin());
-        let response = writing.txn(&self.lessor, compacted, request)?;
-        writing.commit(&self.lessor, Body::Txn(response))
+        let mut command_txn = CommandTxn::new(self.writer.begin());
+        let response = command_txn.txn(&self.lessor, compacted, request)?;
+        command_txn.commit(&self.lessor, Body::Txn(response))
     }
 
     /// Compacts at once for readers; the rows are removed in the background.
@@ -207,6 +211,8 @@ impl Machine {
         (Body::Alarm(AlarmResponse { alarms, ..AlarmResponse::default() }), None)
     }
 
+    /// Completes a command about the cluster. If it has changed a row, records that and publishes the new
+    /// state.
     fn cluster_changed(&mut self, op: Option<TableOp>) -> (Body, Option<Committed>) {
         if let Some(op) = op {
             self.ops.push(op);

@@ -116,7 +116,7 @@ impl StateSnapshot {
         &self.meta
     }
 
-    /// See [`Export::live_bytes`].
+    /// A lower bound for the uncompressed size of this state, in bytes.
     pub fn live_bytes(&self) -> u64 {
         self.export.live_bytes()
     }
@@ -263,7 +263,9 @@ impl Machine {
     /// Replaces the state by a received one: on disk in one step, then for all new readers. Reads that have
     /// begun continue in the old state.
     ///
-    /// # Errors Nothing has changed in memory, and the disk holds either state completely. But raft's log begins after the snapshot now, so the member must stop, and its next start calls [`finish`].
+    /// # Errors
+    /// The disk failed. Nothing has changed in memory, and the disk holds either state completely. But raft's
+    /// log begins after the snapshot now, so the member must stop, and its next start calls [`finish`].
     ///
     /// # Panics
     /// If the snapshot's index is not above the applied one.
@@ -278,9 +280,11 @@ impl Machine {
         let mut lessor = Lessor::restore(self.options.lease, leases);
         let opened = self.writer.install(store)?;
         for (key, lease) in opened.leases {
+            // As in etcd, a key whose lease does not exist is attached to no lease, so the error is ignored.
             let _ = lessor.attach(LeaseId(lease), &key);
         }
         let old = self.lessor.lock().replace(lessor);
+        // The old leases are freed here, after the lessor's lock is released.
         drop(old);
         self.reset(&meta, cluster, alarms, users, state_sum);
         Ok(Installed { revision: self.writer.current_revision() })
@@ -352,6 +356,7 @@ pub fn complete<'a>(state: Receiving<'a>, received: Received<'_>) -> Result<Inco
     with_members(state.finish(Some(position(received.meta)))?, received)
 }
 
+/// Corrects the member rows of a received state by raft's message and configuration.
 fn with_members<'a>(mut incoming: Incoming<'a>, received: Received<'_>) -> Result<Incoming<'a>, Failure> {
     let ops = merge_members(&mut Cluster::load_unchecked(&incoming)?, received.members)?;
     if !ops.is_empty() {
@@ -372,6 +377,7 @@ fn merge_members(cluster: &mut Cluster, members: &[u8]) -> Result<Vec<TableOp>, 
     Ok(ops)
 }
 
+/// The index, term and raft configuration of a snapshot, in the form in which the backend stores them.
 pub(crate) fn position(meta: &SnapshotMeta) -> Consistent {
     // Before the first configuration change, there is no configuration to store.
     let any = meta.conf_state != ConfState::default();

@@ -57,6 +57,7 @@ impl StateSum {
         self.sum.wrapping_add(revision.cast_unsigned())
     }
 
+    /// Replaces what one row adds to the sum. A `value` of `None` deletes the row.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let id = pair(hash(table.name()), hash(key));
         let new =
@@ -97,6 +98,7 @@ fn hash(bytes: impl AsRef<[u8]>) -> u64 {
     XxHash3_128::oneshot(bytes.as_ref()) as u64
 }
 
+/// Combines two hashes so that their order matters.
 fn pair(first: u64, second: u64) -> u64 {
     hash((u128::from(first) << 64 | u128::from(second)).to_be_bytes())
 }

@@ -112,6 +112,8 @@ impl Sums {
     /// Adds the rows of the next entry, and the checksum of the state after it.
     pub(crate) fn add(&self, index: Index, events: Option<&mvcc::Events>, ops: &[TableOp], state: u64) {
         let events = events.into_iter().flat_map(mvcc::Events::iter);
+        // Members that ran etcd or an earlier release lack the rows of Cairn's own features, so these are
+        // left out.
         let is_compared =
             |op: &&TableOp| !lineage::is_row(op) && !tenancy::is_row(op) && !backups::is_row(op);
         let rows =
@@ -194,6 +196,8 @@ pub enum Agreement {
 /// Compares the marks of two members, which are in the order of their indexes.
 pub fn compare_sums(some: &[Mark], others: &[Mark]) -> Agreement {
     let mut agreement = Agreement::Unknown;
+    // The previous common index, and the difference between the two sums there. The sums began at different
+    // indexes, so members agree if that difference stays constant.
     let mut before: Option<(u64, u64)> = None;
     let mut others = others.iter().peekable();
     for mark in some {

@@ -13,6 +13,7 @@ use crate::rejection::Failure;
 pub(crate) trait Tables {
     fn scan(&self, table: Table, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), backend::Error>;
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, backend::Error>;
+    /// The Raft index, term and configuration at which these tables were stored.
     fn position(&self) -> Consistent;
 }
 

@@ -12,6 +12,10 @@
 //!
 //! A request is validated ([`crate::check`]) only before it is proposed, and not again here. etcd 3.5 logs
 //! transactions whose ranges have an unknown sort order, and every version of etcd applies their writes.
+//!
+//! The records that a response returns are not read here. Each operation only finds them in the index and
+//! notes them in its numbered slot of [`Lists`], from which the member that serves the client reads them
+//! later.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -188,6 +192,7 @@ impl<'a> CommandTxn<'a> {
         match range {
             Some(range) => checked(self.lists.select(&self.txn, &RangeQuery::new(range))).map(drop),
             None => {
+                // The operation still occupies a slot, so that slots and operations keep the same numbers.
                 self.lists.skip();
                 Ok(())
             }
@@ -255,7 +260,7 @@ impl<'a> CommandTxn<'a> {
         Ok((self.lists.complete(body), committed))
     }
 
-    /// Executes a transaction.
+    /// Executes a transaction. `compacted` is the compacted revision, below which no range may read.
     pub(crate) fn txn(
         &mut self,
         lessor: &Mutex<Lessor>,
@@ -395,6 +400,7 @@ impl<'a, R: Reader> Checker<'a, R> {
                 _ => {}
             }
         }
+        // `false`: only the key's existence matters, so its record is not read.
         Ok(self.reader.read_key(key, false)?.is_some())
     }
 }

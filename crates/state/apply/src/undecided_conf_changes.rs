@@ -123,6 +123,7 @@ impl UndecidedConfChanges {
         let may_be_full = learners > 0 || self.has_promoted || !allows_one;
         match change.change.kind {
             ChangeKind::AddLearnerNode if may_be_full && cluster.clone().change(&change).is_ok() => {
+                // The two empty arms are the cases in which etcd has refused the learner.
                 match query_evidence(id) {
                     Evidence::Absent => {}
                     Evidence::Limit(most) if learners >= most => {}

@@ -40,6 +40,7 @@ pub(crate) fn decode_plain(data: &Arc<[u8]>) -> Option<Request> {
 /// # Errors
 /// The request has an unsupported cluster version, or attributes that cannot be decoded.
 pub(crate) fn command(request: &Request) -> Result<Command, String> {
+    // etcd publishes attributes and versions by plain puts, never by compare-and-swap.
     let conditional =
         request.prev_exist.is_some() || request.prev_index() > 0 || !request.prev_value().is_empty();
     if request.method() != "PUT" || conditional {

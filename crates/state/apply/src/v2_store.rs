@@ -111,14 +111,14 @@ pub(crate) fn write(cluster: &Cluster, index: u64) -> Vec<u8> {
         let name = format!("{id:x}");
         (name.clone(), value(format!("/0/{REMOVED}/{name}"), String::new()))
     });
-    let mut known = BTreeMap::new();
-    known.insert(MEMBERS.to_owned(), directory("/0/members", members.collect()));
-    known.insert(REMOVED.to_owned(), directory("/0/removed_members", removed.collect()));
+    let mut cluster_entries = BTreeMap::new();
+    cluster_entries.insert(MEMBERS.to_owned(), directory("/0/members", members.collect()));
+    cluster_entries.insert(REMOVED.to_owned(), directory("/0/removed_members", removed.collect()));
     if let Some(version) = &cluster.version {
-        known.insert(VERSION.to_owned(), value("/0/version".to_owned(), version.clone()));
+        cluster_entries.insert(VERSION.to_owned(), value("/0/version".to_owned(), version.clone()));
     }
     let mut top = BTreeMap::new();
-    top.insert("0".to_owned(), directory("/0", known));
+    top.insert("0".to_owned(), directory("/0", cluster_entries));
     top.insert("1".to_owned(), directory("/1", BTreeMap::new()));
     let store = Store { root: directory("/", top), current_index: index, current_version: FORMAT };
     to_json(&store).into()
@@ -144,9 +144,9 @@ fn write_member(path: &str, member: &Member) -> Node<Children> {
 /// It only adds members and removed ids. The raft configuration decides who is a member.
 pub(crate) fn update(cluster: &mut Cluster, json: &[u8]) -> Option<Vec<TableOp>> {
     let store: Store<RootChildren> = from_json(json)?;
-    let mut known = store.root.children?.cluster.children?.0;
+    let mut cluster_entries = store.root.children?.cluster.children?.0;
     let mut ops = Vec::new();
-    for (name, node) in entries(known.remove(MEMBERS)) {
+    for (name, node) in entries(cluster_entries.remove(MEMBERS)) {
         let id = Member::parse_row_key(name.as_bytes())?;
         let mut member = cluster.members.get(&id).cloned().unwrap_or_default();
         member.id = id;
@@ -156,15 +156,16 @@ pub(crate) fn update(cluster: &mut Cluster, json: &[u8]) -> Option<Vec<TableOp>>
             cluster.members.insert(id, member);
         }
     }
-    for (name, _) in entries(known.remove(REMOVED)) {
+    for (name, _) in entries(cluster_entries.remove(REMOVED)) {
         let id = Member::parse_row_key(name.as_bytes())?;
         if !cluster.removed.contains(&id) {
             ops.extend(cluster.remove(id));
         }
     }
-    if let Some(version) = known.remove(VERSION).map(|node| node.value)
+    if let Some(version) = cluster_entries.remove(VERSION).map(|node| node.value)
         && cluster.version.as_ref() != Some(&version)
     {
+        // A malformed version makes the whole store unreadable.
         ops.push(is_version(&version).then(|| cluster.set_version(version))?);
     }
     Some(ops)

@@ -18,6 +18,8 @@ pub fn token(input: &[u8]) {
     let jwt = Jwt::new(&options, |_| Ok(SECRET.to_vec())).expect("a good key");
     if let Ok(text) = std::str::from_utf8(input) {
         assert!(jwt.caller(text, now).is_none(), "forged: {text}");
+        // A simple token is valid with the index of its log entry or the one before it, so two texts are no
+        // forgery.
         let mut simple = SimpleTokens::new(now);
         simple.assign("user", "letters", 7, now);
         assert!(

@@ -54,6 +54,7 @@ impl Readable {
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         match self {
             Self::All => true,
+            // The range may be covered by several roles together.
             Self::Some(roles) => range::cover(roles.iter().map(Arc::as_ref), key, range_end),
             Self::None => false,
         }

@@ -100,6 +100,8 @@ enum Signer {
     Pair(PrivateKey, Algorithm),
 }
 
+/// Checks signatures. `VerifiedSignatures` caches successful checks, since a client sends the same token with
+/// every request.
 enum Verifier {
     Hmac(ring::hmac::Key),
     Pair(PublicKey, Algorithm, VerifiedSignatures),
@@ -250,6 +252,8 @@ impl Signer {
             Signer::Pair(key, algorithm) => {
                 let signature = key.sign(*algorithm, message)?;
                 match algorithm {
+                    // A token holds an ECDSA signature as two numbers of fixed length, while keys sign and
+                    // verify in DER.
                     Algorithm::Ecdsa(_) => ecdsa::to_fixed(key.public().kind, &signature),
                     _ => Some(signature),
                 }

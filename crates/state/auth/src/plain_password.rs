@@ -21,6 +21,7 @@ pub fn hash_plain_password(password: &mut String, hashed: &mut String, entry: [u
     let mut salt = [0; 16];
     salt.copy_from_slice(&digest(&SHA256, entry.map(u64::to_be_bytes).as_flattened()).as_ref()[..16]);
     // As in etcd 3.4, bcrypt ignores everything after the password's 72nd byte.
+    // `unescape` restores the original bytes of a password that is not UTF-8.
     let hash = bcrypt::hash_with_salt(raw_text::unescape(&std::mem::take(password)), COST, salt);
     let hash = hash.expect("the cost is valid").format_for_version(bcrypt::Version::TwoA);
     *hashed = BASE64_STANDARD.encode(hash);

@@ -23,6 +23,7 @@ pub struct Ranges(Vec<(Bytes, End)>);
 /// The range end for all keys from one on.
 const OPEN: &[u8] = b"\0";
 
+/// The interval of a permission; `None` if it covers nothing.
 fn interval(key: &Bytes, range_end: &Bytes) -> Option<(Bytes, End)> {
     if key.is_empty() {
         return None;
@@ -53,6 +54,7 @@ impl Ranges {
     }
 
     fn merged(mut intervals: Vec<(Bytes, End)>) -> Ranges {
+        // Counts steps, so that tests can bound the cost without a clock.
         planted::work::count(intervals.len());
         intervals.sort();
         let mut merged: Vec<(Bytes, End)> = Vec::with_capacity(intervals.len());

@@ -161,6 +161,8 @@ impl Auth {
             let identity =
                 self.read(|store| (store.revision() == revision).then(|| store.identity(&caller.user)));
             if let Some(Identity { user, password }) = identity {
+                // An identity holds the password's hash, and becomes invalid when that changes. A certificate
+                // does not depend on the password, so its identity holds none.
                 return Ok(Identity { user, password: password.filter(|_| !by_certificate) });
             }
         }

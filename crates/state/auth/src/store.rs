@@ -230,6 +230,8 @@ impl Store {
         Ok(())
     }
 
+    /// Revokes a role from a user.
+    ///
     /// # Errors
     /// [`Error::InvalidManagement`] for the role `root` of the user `root` while authentication is on,
     /// [`Error::UserNotFound`], [`Error::RoleNotGranted`].
@@ -293,6 +295,8 @@ impl Store {
 
     // Roles.
 
+    /// Adds a role without permissions.
+    ///
     /// # Errors
     /// [`Error::RoleEmpty`], [`Error::RoleAlreadyExist`].
     pub fn add_role(&mut self, name: &str) -> Result<(), Error> {
@@ -418,6 +422,8 @@ impl Store {
         roles.filter_map(|role| self.roles.get(role)).map(|role| role.key_permission.len()).sum()
     }
 
+    /// Revokes a role's permissions for exactly this range.
+    ///
     /// # Errors
     /// [`Error::RoleNotFound`], [`Error::PermissionNotGranted`].
     pub fn revoke_permission(&mut self, request: &AuthRoleRevokePermissionRequest) -> Result<(), Error> {
@@ -561,6 +567,7 @@ impl Store {
 
     // Changes of the state and its rows.
 
+    /// Increments the auth revision, and writes its row.
     fn changed(&mut self) {
         self.revision += 1;
         let revision = Bytes::copy_from_slice(&self.revision.to_be_bytes());
@@ -570,6 +577,7 @@ impl Store {
     fn put_user(&mut self, user: User) {
         let name = escape(&user.name).into_owned();
         self.ops.push(TableOp::put(Table::AuthUsers, user.name.clone(), user_row::encode(&user)));
+        // Counts steps, so that tests can bound the cost without a clock.
         planted::work::count(1);
         if let Some(before) = self.users.remove(&name) {
             release_roles(&mut self.holders, &name, &before);
@@ -595,6 +603,7 @@ impl Store {
     }
 }
 
+/// Adds the user `name` to the holders of each of its roles. [`release_roles`] reverses this.
 fn hold_roles(holders: &mut BTreeMap<String, BTreeSet<String>>, name: &str, user: &User) {
     for role in &user.roles {
         holders.entry(role.clone()).or_default().insert(name.to_owned());

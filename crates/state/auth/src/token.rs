@@ -33,7 +33,9 @@ impl fmt::Debug for SimpleTokens {
 
 struct Token {
     user: String,
+    /// The index of the log entry that created the token.
     index: u64,
+    /// When the token expires, unless it is used before.
     until: Duration,
 }
 

@@ -1,4 +1,7 @@
 //! A user's row in `authUsers`. Unlike the generated message, it allows names of roles that are not UTF-8.
+//!
+//! In memory, such a name is held in an escaped form that is valid UTF-8 (`raw_text`). The row has its
+//! original bytes.
 
 use api::authpb::{User, UserAddOptions};
 use api::raw_text;

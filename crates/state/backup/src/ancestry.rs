@@ -12,9 +12,11 @@ use crate::timeline::{Defects, Timeline};
 /// Returns the branch point of the new timeline: the last state in any of `timelines` that this member's log
 /// has too. If the member was lagging, that state lies before the end of its timeline.
 pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Result<Option<Parent>, Error> {
+    // The index of this member's last applied entry.
     let applied = source.moments().newest(0).index;
     let mut found = None::<Parent>;
     for timeline in timelines {
+        // The states at the ends of all objects, each with its fingerprint, which manifests store as `entry`.
         let fulls = timeline.manifests().map(|manifest| (manifest.full.moment(), &manifest.full.entry));
         let parts = timeline.parts(&Defects::new()).into_iter().map(|part| (part.end(), &part.entry));
         let mut states = Vec::from_iter(fulls.chain(parts));
@@ -22,16 +24,18 @@ pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Resu
         states.sort_by_key(|(state, _)| state.index);
         // A binary search by fingerprint. In index order, the states that are older than the log come first,
         // then those that the log shares, and then those that differ from it.
-        let mut open = &states[..];
-        while let Some((state, entry)) = open.get(open.len() / 2) {
+        let mut candidates = &states[..];
+        while let Some((state, entry)) = candidates.get(candidates.len() / 2) {
             let own = fingerprint(source, state.index).await?;
             if own.as_ref() == Some(entry) && found.is_none_or(|found| found.index <= state.index) {
                 let timeline = timeline.end.name.timeline;
                 found = Some(Parent { timeline, index: state.index, revision: state.revision });
             }
-            open = match own {
-                Some(own) if own != **entry => &open[..open.len() / 2],
-                _ => &open[open.len() / 2 + 1..],
+            // Search the earlier half after a mismatch. Search the later half after a match, or if the log no
+            // longer reaches back to this state.
+            candidates = match own {
+                Some(own) if own != **entry => &candidates[..candidates.len() / 2],
+                _ => &candidates[candidates.len() / 2 + 1..],
             };
         }
     }

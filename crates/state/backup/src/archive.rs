@@ -33,9 +33,12 @@ const INCREMENTS_IN_FLIGHT: usize = 8;
 pub struct Archive {
     /// The cluster's id.
     pub cluster: u64,
+    /// The folder at the backup URL, which has a subfolder for each cluster.
     pub(crate) root: Objects,
+    /// This cluster's subfolder.
     pub(crate) objects: Objects,
     pub(crate) keys: Keys,
+    /// Whether new objects are compressed.
     zstd: bool,
 }
 
@@ -85,6 +88,7 @@ impl Archive {
     /// The bucket cannot be listed.
     pub async fn all(root: &Objects, keys: &Keys) -> Result<Vec<Archive>, Error> {
         let folders = root.folders().await?;
+        // A cluster's folder is named by its ID, in 16 hexadecimal digits.
         let ids = folders.iter().filter(|name| name.len() == 16);
         let mut found = Vec::new();
         for cluster in ids.filter_map(|name| u64::from_str_radix(name, 16).ok()) {
@@ -125,6 +129,7 @@ impl Archive {
         Ok(manifest)
     }
 
+    /// Writes a manifest, and then the marker which shows that it was written.
     pub(crate) async fn write_manifest(&self, file: &str, bytes: Vec<u8>) -> Result<(), Error> {
         self.objects.put(&format!("{MANIFESTS}/{file}"), bytes).await?;
         self.objects.put(&format!("{PUBLISHED}/{file}"), Vec::new()).await
@@ -142,6 +147,7 @@ impl Archive {
         // Only full backups are paced. Increments have to keep up with the clients' writes.
         let pieces = pieces.inspect_ok(|piece| pace::worked(piece.len()));
         let (sha256, stored) = self.write(&name, size, pieces).await?;
+        // The fingerprint of the log. The caller fills it in after the upload.
         let entry = String::new();
         let stored = Some(stored);
         Ok(Full {
@@ -168,13 +174,17 @@ impl Archive {
         owner: Owner,
         unique: u64,
     ) -> Result<Part, Error> {
+        // The outline has all that is known of the increment before its entries are read. `after` is the
+        // index before the first entry, and `entry` is the fingerprint at the last entry.
         let Outline { before: (after, term_before), end, term, entry, size, moments, spans } = outline;
         let Moment { time, index: last, revision } = end;
         let first = after + 1;
         let name = IncrementName { first, last, term, owner }.encode(unique);
+        // The first and the last second that the spans cover.
         let times = spans.iter().map(|span| span.from).min().zip(spans.iter().map(|span| span.until).max());
         let periods = periods(spans.iter().copied());
         let head = Increment::encode_head(self.cluster, term_before);
+        // The fields that are encoded after the entries. This is not the tail of a stopping member.
         let tail = Increment::encode_tail(moments, spans);
         let size = size + (head.len() + tail.len()) as u64;
         let entries = entries.map_ok(Increment::encode_entries);

@@ -4,10 +4,10 @@
 //! record when the job ends in any way that the process survives, including a leader change and an
 //! orderly stop. If the bucket refuses the deletion, an object with the suffix `.ended` cancels it.
 //!
-//! So a record of another process means that the job is still running there, or that the process
-//! has died. The job then waits, and each further record makes the wait four times as long. The wait
-//! counts from when this process first saw the record, so it needs no correct clock. A success
-//! removes all records of the job.
+//! So a record of another process means that the job is still running there, or that the process has died.
+//! The job then waits, and each further record makes the wait four times as long. The wait counts from when
+//! this process first saw the record, so it needs no correct clock. A success removes all records of the job.
+//! These records are unrelated to the cluster's replicated record of its backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,11 +68,13 @@ pub(crate) enum Urgency {
 impl Urgency {
     /// How long the job waits if `attempts` earlier attempts have left their records.
     fn delay(self, attempts: usize) -> Duration {
+        // The first and the longest wait, in seconds.
         let (first, longest) = match self {
             Urgency::Requested => (0, 0),
             Urgency::Needed => (5, 300),
             Urgency::Scheduled => (600, 86_400),
         };
+        // 0 without an earlier attempt, and then 1, 4, 16 and so on.
         let factor = attempts.checked_sub(1).map_or(0, |further| 1 << (2 * further.min(8)));
         Duration::from_secs((first * factor).min(longest))
     }
@@ -101,6 +103,7 @@ impl Records {
 pub(crate) struct Attempts<'a, S> {
     source: &'a S,
     archive: &'a Archive,
+    /// The records of each job at its last listing.
     listed: Mutex<BTreeMap<Job, Records>>,
     /// The records that are still to be removed from the folder.
     ended: Mutex<BTreeSet<String>>,
@@ -155,6 +158,7 @@ impl<'a, S: Source> Attempts<'a, S> {
         }
         let (open, cancelled) = self.list(job).await?;
         let since = if open.is_subset(&known.open) { known.since } else { now };
+        // The longer the job has waited, the less often the records are listed, but at least once per `POLL`.
         let expires = now + (now - since).min(POLL);
         let records = Records { open, cancelled, since, expires };
         self.listed.lock().insert(job, records.clone());
@@ -201,6 +205,8 @@ impl<'a, S: Source> Attempts<'a, S> {
     pub(crate) async fn tidy(&self) {
         loop {
             if self.remove_ended().await {
+                // Nothing is left to remove. `watch` returns early at a change of leadership, which cancels
+                // jobs.
                 self.source.watch(LONGEST_BACKOFF).await;
             } else {
                 self.source.sleep(POLL).await;
@@ -226,6 +232,8 @@ impl<'a, S: Source> Attempts<'a, S> {
     /// Deletes cancelled records, if the bucket allows that by now.
     async fn remove_cancelled(&self, records: &[String]) {
         let objects = &self.archive.objects;
+        // The objects that cancel the records are deleted only if the deletion of the records has returned no
+        // error.
         if !records.is_empty() && objects.delete_all(records).await.1.is_none() {
             let notes: Vec<String> = records.iter().map(|record| format!("{record}{ENDED}")).collect();
             let _ = objects.delete_all(&notes).await;

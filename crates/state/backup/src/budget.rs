@@ -58,6 +58,7 @@ fn state_memory(state: &Incoming<'_>) -> Result<usize, backend::Error> {
     let mut bytes = 0;
     let first = Revision::default().to_row_key();
     let end = Revision::new(i64::MAX, 0).to_row_key();
+    // A row's `head` is its encoded `KeyValue`, without the value if that is long.
     state.view().for_each_head(first, end, |_, _, head, _| {
         // A malformed row is ignored here, and reported when the state is loaded.
         let pair = KeyValue::decode(head).unwrap_or_default();
@@ -105,10 +106,12 @@ impl<'a> Budget<'a> {
         self.check(increment_memory(log))
     }
 
+    /// Returns a counter that checks this budget while input is processed.
     pub(crate) fn steps(self) -> Steps<'a> {
         Steps { budget: self, unchecked: 0 }
     }
 
+    /// Fails if a drill cannot allocate `memory` bytes and one more step of input.
     fn check(self, memory: usize) -> Result<(), Error> {
         match self {
             Budget::Unlimited | Budget::Search => Ok(()),
@@ -120,6 +123,7 @@ impl<'a> Budget<'a> {
 /// Counts the bytes of input, and checks the budget after each [`STEP`].
 pub(crate) struct Steps<'a> {
     budget: Budget<'a>,
+    /// The bytes of input since the last check.
     unchecked: usize,
 }
 

@@ -89,10 +89,13 @@ impl CatalogEntry {
     /// Whether this manifest is a later one than `other`, and lists all its entries.
     pub(crate) fn includes(&self, other: &ManifestName) -> bool {
         let own = &self.name;
+        // Whether this manifest's list begins no later than that of `other`. A name's field `full` encodes
+        // where the list begins: at the full backup (`Open`, or `Sealed` once segments may follow), or at a
+        // later increment (`Segment`).
         let has_beginning = match Base::decode(own.full, self.manifest.full.index) {
             Base::Open { full } => other.full == full,
             Base::Sealed { full } => other.full >= full,
-            // Only the writer of a segment knows that it overlaps the same increment.
+            // A segment omits the older increments, so it includes only earlier manifests of its own group.
             Base::Segment { .. } => other.group() == own.group(),
         };
         own.timeline == other.timeline && has_beginning && own.last >= other.last && self.follows(other)
@@ -160,6 +163,7 @@ impl Catalog {
             if gone.is_subset(&gone_before) || is_planted(Fault::SkipsReplacedManifest) {
                 *cache =
                     catalog.entries.iter().filter_map(|entry| cache.remove_entry(&entry.name.file)).collect();
+                // Prepend to each newest segment the increments that it omits.
                 segments::join(&mut catalog.entries);
                 catalog.read_tails(archive).await?;
                 return Ok(catalog);
@@ -230,6 +234,7 @@ impl Catalog {
         }
         let mut gone = BTreeSet::new();
         for (id, group) in &groups {
+            // Skip a group of segments if the manifest that was read last lists all its increments.
             if let Some((whole, newest)) = self.entries.last().zip(group.last())
                 && whole.name.writer == newest.writer
                 && whole.includes(newest)
@@ -262,6 +267,8 @@ impl Catalog {
         }
         // A later writer's copy replaces a broken manifest.
         self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| entry.includes(name)));
+        // The first release has pruned manifests without deleting their markers. Such a manifest counts as
+        // pruned instead of broken, and so do the other absent manifests of its group.
         let is_pruned =
             |name: &ManifestName| gone.contains(&name.file) && legacy::may_have_pruned(&self.entries, name);
         let (pruned, broken): (Vec<_>, _) =
@@ -302,6 +309,8 @@ impl Catalog {
     /// appears once for each branch.
     pub fn timelines(&self) -> Vec<Timeline> {
         let of_writers = self.entries.chunk_by(|one, other| one.name.writer == other.name.writer);
+        // The last manifest of each writer. One of these ends a timeline unless another writer has continued
+        // it.
         let lasts: Vec<&CatalogEntry> =
             of_writers.filter_map(|own| own.iter().max_by_key(|entry| entry.name.rank())).collect();
         let is_last_of_timeline = |last: &&CatalogEntry| {
@@ -310,6 +319,7 @@ impl Catalog {
         let ends: Vec<&CatalogEntry> = lasts.iter().copied().filter(is_last_of_timeline).collect();
         let timeline = |&end: &&CatalogEntry| {
             let is_forked = ends.iter().filter(|other| other.name.timeline == end.name.timeline).count() > 1;
+            // The branches of a fork share the timeline's ID, so each is identified by its last writer.
             let id = if is_forked { end.name.writer } else { end.name.timeline };
             let is_own = |entry: &&CatalogEntry| {
                 entry.name == end.name || entry.name.timeline == end.name.timeline && end.follows(&entry.name)
@@ -326,6 +336,7 @@ impl Catalog {
             }
         };
         let mut timelines: Vec<Timeline> = ends.iter().map(timeline).collect();
+        // `history` is a number that grows with each new timeline.
         timelines.sort_by_key(|timeline| (timeline.end.name.history, timeline.id));
         timelines
     }
@@ -381,6 +392,7 @@ impl Catalog {
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
             return None;
         }
+        // `end` is the last index that a manifest lists. `reached` is the last index including the tails.
         let end = timeline.furthest().end().index;
         let (term, _) = timeline.newest().end_entry();
         let reached = timeline.last().index;

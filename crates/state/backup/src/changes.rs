@@ -60,7 +60,9 @@ impl fmt::Display for Changes {
 pub(crate) struct Summary {
     /// Whether authentication is enabled, and the revision of users and roles.
     authentication: (bool, u64),
+    /// The number of leases.
     leases: usize,
+    /// The compaction revision.
     compacted: i64,
     cluster: Arc<Cluster>,
     alarms: Arc<Alarms>,
@@ -77,7 +79,10 @@ impl Summary {
         }
     }
 
+    /// Describes what `request` has changed between this state and `after`, if anything.
     fn difference(&self, after: &Summary, request: &InternalRaftRequest) -> Option<String> {
+        // The tenancy state has the tenants, the cluster's setting for how much history is kept, and the
+        // compactions that clients have requested.
         let tenancy = &self.cluster.tenancy;
         let later = &after.cluster.tenancy;
         Some(if self.authentication.0 != after.authentication.0 {
@@ -91,6 +96,8 @@ impl Summary {
         } else if tenancy.tenants() != later.tenants() {
             "tenants were changed".to_owned()
         } else if tenancy.keep_history() == later.keep_history() && tenancy != later {
+            // Neither the tenants nor that setting differ, so the difference is a client's compaction
+            // request.
             "a client compacted the history".to_owned()
         } else if self.alarms != after.alarms {
             "alarms were raised or cleared".to_owned()

@@ -45,6 +45,7 @@ impl HashState {
 impl Checksum {
     /// Begins the checksum of an object of `size` bytes.
     pub(crate) fn new(size: u64, is_snapshot: bool) -> Result<Checksum, Error> {
+        // `is_present` determines from a snapshot's size whether it ends with a trailer.
         let left = if is_snapshot && bolt::digest::is_present(size) { size - LENGTH as u64 } else { size };
         let mut state = HashState { body: Digest::default(), left, trailer: Vec::new() };
         // A background job pauses in proportion to the work of its own thread, so it must hash on that

@@ -38,6 +38,7 @@ pub struct Choice {
     pub archive: Archive,
     /// The requested state.
     pub wanted: Wanted,
+    /// The timelines of all clusters at the URL, and how restores connect them.
     pub(crate) relatives: Relatives,
     pub(crate) report: fn(&str),
 }
@@ -66,6 +67,8 @@ impl Store {
                  see whether two clusters write these backups"
             ));
         };
+        // If a copy of the cluster may just have started, wait until its source cluster would have written
+        // again.
         settle(&archive, wanted, explain).await?;
         Ok(Choice { archive, wanted, relatives: self.relatives().await, report: self.report })
     }
@@ -76,24 +79,28 @@ impl Store {
     /// The bucket failed, there are no backups, or the operator must choose.
     pub async fn archive(&self, wanted: Wanted) -> Result<Archive, Error> {
         let all = self.all().await?;
+        // With several clusters at the URL, determine which of their IDs are related by restores.
         let relatives = match &all[..] {
             [any, _, ..] if wanted.timeline.is_none() => self.settled(any.cluster).await,
             _ => Relatives::of(&[]),
         };
-        self.among(all, &relatives, wanted).await
+        self.select_archive(all, &relatives, wanted).await
     }
 
     /// Selects one of the archives in `all`. Several IDs count as one cluster if successive restores have
     /// given them to it.
-    pub(crate) async fn among(
+    pub(crate) async fn select_archive(
         &self,
         mut all: Vec<Archive>,
         relatives: &Relatives,
         wanted: Wanted,
     ) -> Result<Archive, Error> {
+        // With fewer than two archives there is nothing to choose.
         let [Archive { cluster: any, .. }, _, ..] = all[..] else {
             return all.pop().ok_or_else(|| Error::NotCovered("there are no backups at this URL".to_owned()));
         };
+        // If restores connect all IDs (they are one *family*), use the ID that has the wanted state, or else
+        // the current ID.
         if let Some(id) = relatives.follow(any, wanted).filter(|_| relatives.family(any).len() == all.len()) {
             (self.report)(&format!(
                 "using the backups of cluster {id:x}. Restores have given this cluster several IDs; to use \
@@ -133,11 +140,13 @@ impl Store {
     /// # Errors
     /// Lists the other IDs that have the state, if `own` is not known to have replaced them.
     pub async fn id_with(&self, own: u64, wanted: Wanted) -> Result<u64, Vec<u64>> {
+        // The IDs that restores connect with `own`, and whose backups have the wanted state.
         let having = self.relatives().await.having(own, wanted);
         if having.is_empty() || having.contains(&own) {
             return Ok(own);
         }
         let all = self.settled(own).await;
+        // Use the only ID that has the state, provided that `own` is the successor of all related IDs.
         all.follow(own, wanted)
             .filter(|_| all.successor(own) == Some(own))
             .ok_or_else(|| Vec::from_iter(having))
@@ -164,6 +173,8 @@ impl Store {
     async fn settled(&self, cluster: u64) -> Relatives {
         let all = self.relatives().await;
         let Some(successor) = all.successor(cluster) else { return all };
+        // The seconds that are left to wait. `HEARTBEAT` is the time within which a running leader writes
+        // again.
         let left @ 1.. = (all.settled_at(successor) - unix_time()).min(HEARTBEAT) else { return all };
         (self.report)(&format!(
             "cluster {successor:x} was just restored from a backup; waiting {left} s to see whether the \

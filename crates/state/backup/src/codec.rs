@@ -41,6 +41,7 @@ impl Encoder {
 
     /// An upper bound of the stored size of `size` bytes. It is exact without compression.
     pub(crate) fn bound(&self, size: u64) -> u64 {
+        // Data that cannot be compressed grow slightly, by the headers of the frames.
         let size = if self.frame.is_some() { size + size / 8 + 1_024 } else { size };
         if self.encryptor.is_some() { Key::encrypted_size(size) } else { size }
     }
@@ -124,7 +125,7 @@ pub(crate) struct Decoder {
 struct Frames {
     name: String,
     /// The incomplete frame; none if the object is not compressed.
-    waiting: Option<BytesMut>,
+    incomplete_frame: Option<BytesMut>,
 }
 
 /// Receives the contents of an object in order.
@@ -136,8 +137,8 @@ impl Decoder {
     /// `legacy`.
     pub(crate) fn new(name: &str, stored: Option<&Stored>, keys: &Keys) -> Result<Decoder, Error> {
         let decryptor = keys.decryptor(name, stored.and_then(|stored| stored.key.as_deref()))?;
-        let waiting = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);
-        Ok(Decoder { decryptor, frames: Frames { name: name.to_owned(), waiting } })
+        let incomplete_frame = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);
+        Ok(Decoder { decryptor, frames: Frames { name: name.to_owned(), incomplete_frame } })
     }
 
     pub(crate) fn add(&mut self, bytes: Bytes, sink: &mut impl Sink) -> Result<(), Error> {
@@ -146,7 +147,7 @@ impl Decoder {
 
     pub(crate) fn end(mut self, sink: &mut impl Sink) -> Result<(), Error> {
         self.frames.add(self.decryptor.end()?, sink)?;
-        match self.frames.waiting.is_none_or(|rest| rest.is_empty()) {
+        match self.frames.incomplete_frame.is_none_or(|rest| rest.is_empty()) {
             true => Ok(()),
             false => Err(Error::damaged(&self.frames.name, "the file is truncated inside a zstd frame")),
         }
@@ -155,17 +156,17 @@ impl Decoder {
 
 impl Frames {
     fn add(&mut self, bytes: Bytes, sink: &mut impl Sink) -> Result<(), Error> {
-        let Some(waiting) = &mut self.waiting else { return sink(bytes) };
-        waiting.extend_from_slice(&bytes);
-        while waiting.len() >= HEAD {
-            let length = (&waiting[LENGTH_FRAME.len()..]).get_u32_le() as usize;
-            if !waiting.starts_with(&LENGTH_FRAME) || length > 2 * FRAME {
+        let Some(incomplete_frame) = &mut self.incomplete_frame else { return sink(bytes) };
+        incomplete_frame.extend_from_slice(&bytes);
+        while incomplete_frame.len() >= HEAD {
+            let length = (&incomplete_frame[LENGTH_FRAME.len()..]).get_u32_le() as usize;
+            if !incomplete_frame.starts_with(&LENGTH_FRAME) || length > 2 * FRAME {
                 return Err(Error::damaged(&self.name, "a zstd frame has an invalid header"));
             }
-            if waiting.len() < HEAD + length {
+            if incomplete_frame.len() < HEAD + length {
                 break;
             }
-            let frame = waiting.split_to(HEAD + length);
+            let frame = incomplete_frame.split_to(HEAD + length);
             sink(decompress(&frame[HEAD..]).map_err(|why| Error::damaged(&self.name, why))?.into())?;
         }
         Ok(())

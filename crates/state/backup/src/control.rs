@@ -78,6 +78,7 @@ impl Status {
     }
 }
 
+/// The message for the operator about the competing timeline `other`.
 pub(crate) fn conflict_text(other: Id) -> String {
     format!(
         "another cluster with the same ID has written backups to this --backup-url as timeline {other}, so \
@@ -102,6 +103,7 @@ pub enum RequestError {
     Stopping,
 }
 
+/// The channel on which the writer responds to a request, with the result or the reason for a failure.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
 #[derive(Debug, Default)]
@@ -133,7 +135,9 @@ pub(crate) struct State {
 #[derive(Debug, Default)]
 pub struct Control {
     pub(crate) state: Mutex<State>,
+    /// Wakes the writer when a request has arrived, or a drill has failed.
     pub(crate) wake: Notify,
+    /// Set once the writer must cancel its work, because the member is stopping.
     is_winding_down: watch::Sender<bool>,
     /// The time limit for saving the last writes. It is set once the member acknowledges no more writes.
     finish_within: watch::Sender<Option<Duration>>,
@@ -154,7 +158,7 @@ impl Control {
         status
     }
 
-    /// The running clusters from which this one was restored. Only a leader knows them.
+    /// The source clusters of this restored cluster that are still running. Only a leader checks for them.
     pub fn source_clusters(&self) -> Vec<SourceCluster> {
         self.state.lock().source_clusters.clone()
     }
@@ -196,6 +200,7 @@ impl Control {
         self.request(|state| &mut state.flushes).await
     }
 
+    /// Adds a reply channel to the list that `queue` selects, wakes the writer, and waits for its response.
     async fn request<T>(
         &self,
         queue: impl FnOnce(&mut State) -> &mut Vec<Reply<T>>,

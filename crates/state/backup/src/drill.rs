@@ -31,7 +31,9 @@ pub(crate) async fn run(
     let mut waiting_since = None;
     let mut was_skipped = false;
     loop {
+        // Wait for at most `SOON`, or until the member's log or leadership changes.
         source.watch(SOON).await;
+        // `drilled` is the time of the last successful drill. There is no manifest unless this member leads.
         let (manifest, drilled, failures) = {
             let state = control.state.lock();
             (state.published.clone(), state.status.drilled, state.status.drill_failures)
@@ -42,6 +44,7 @@ pub(crate) async fn run(
             continue;
         };
         let (since, since_time) = *waiting_since.get_or_insert((source.elapsed(), source.time()));
+        // After a success, the schedule decides. Otherwise the drill runs after `SOON` at the latest.
         let is_due = match drilled.filter(|_| failures == 0 && !was_skipped) {
             Some(last) => schedule.is_due(last, source.time()),
             None => source.elapsed() >= since + SOON || schedule.is_due(since_time, source.time()),
@@ -52,6 +55,8 @@ pub(crate) async fn run(
         let began = source.elapsed();
         let drill = async { source.drill(archive, Route::of(&manifest)).await };
         let attempt = attempts.run(Job::Drill, Urgency::Scheduled, drill).await;
+        // There is no result if the drill was postponed, because an earlier attempt may have crashed its
+        // process.
         let Some(result) = attempt.transpose() else { continue };
         was_skipped = matches!(result, Err(Error::Skipped(_) | Error::Away(_)));
         let mut state = control.state.lock();
@@ -75,6 +80,7 @@ pub(crate) async fn run(
                 tracing::error!(%error, "the restore drill failed");
                 state.status.drill_failures += 1;
                 state.status.drill_error = Some(error.to_string());
+                // Pass the damaged object to the writer, which then writes a new full backup.
                 state.damaged = error.object().map(str::to_owned);
                 control.wake.notify_one();
             }

@@ -21,9 +21,13 @@ use crate::error::Error;
 use crate::manifest::hex;
 
 const MAGIC: &[u8; 9] = b"CAIRNENC\x01";
+/// The size of the salt. Like the following sizes, it is in bytes.
 const SALT: usize = 32;
+/// The size of the header: the magic bytes and the salt.
 const HEAD: usize = MAGIC.len() + SALT;
+/// The size of the plaintext of a chunk.
 const CHUNK: usize = 64 << 10;
+/// The size of a chunk's authentication tag.
 const TAG: usize = 16;
 
 /// The minimum length of a key file. A shorter key could be guessed.
@@ -265,18 +269,20 @@ impl Decryptor {
         if matches!(self.stage, Stage::Head) && self.waiting.len() >= HEAD {
             self.stage = self.read_head()?;
         }
-        let mut open = BytesMut::new();
+        let mut plaintext = BytesMut::new();
         match self.stage {
             Stage::Head => {}
-            Stage::Plain => open = self.waiting.split(),
+            Stage::Plain => plaintext = self.waiting.split(),
             Stage::Sealed(_) => {
+                // The last chunk has another nonce, so a chunk is decrypted only once another byte follows
+                // it.
                 while self.waiting.len() > CHUNK + TAG {
                     let chunk = self.waiting.split_to(CHUNK + TAG);
-                    open.extend_from_slice(&self.decrypt(&chunk, false)?);
+                    plaintext.extend_from_slice(&self.decrypt(&chunk, false)?);
                 }
             }
         }
-        Ok(open.freeze())
+        Ok(plaintext.freeze())
     }
 
     /// Decrypts the last chunk, and returns the remaining bytes.
@@ -307,17 +313,20 @@ impl Decryptor {
     fn decrypt(&mut self, chunk: &[u8], is_last: bool) -> Result<Bytes, Error> {
         if let Stage::Sealed(keys) = &mut self.stage {
             while let Some(key) = keys.last() {
-                let mut open = chunk.to_vec();
-                if let Ok(plain) = key.open_in_place(nonce(self.chunk, is_last), Aad::empty(), &mut open) {
+                let mut plaintext = chunk.to_vec();
+                if let Ok(plain) = key.open_in_place(nonce(self.chunk, is_last), Aad::empty(), &mut plaintext)
+                {
                     let length = plain.len();
-                    open.truncate(length);
+                    plaintext.truncate(length);
+                    // This key is the right one, so drop the untried keys.
                     keys.drain(..keys.len() - 1);
                     self.chunk += 1;
-                    return Ok(open.into());
+                    return Ok(plaintext.into());
                 }
                 keys.pop();
             }
         }
+        // If the manifest names the key, or the key has decrypted an earlier chunk, the failure means damage.
         if self.is_key_known || self.chunk > 0 {
             return Err(Error::damaged(&self.name, "the encrypted file was truncated or modified"));
         }
@@ -344,12 +353,12 @@ mod tests {
     fn opened(key: &Key, sealed: &[u8], step: usize) -> Result<Vec<u8>, Error> {
         let keys = Keys { list: vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])], ..Keys::default() };
         let mut decryptor = keys.decryptor("x", None)?;
-        let mut open = Vec::new();
+        let mut plaintext = Vec::new();
         for piece in sealed.chunks(step) {
-            open.extend_from_slice(&decryptor.add(Bytes::copy_from_slice(piece))?);
+            plaintext.extend_from_slice(&decryptor.add(Bytes::copy_from_slice(piece))?);
         }
-        open.extend_from_slice(&decryptor.end()?);
-        Ok(open)
+        plaintext.extend_from_slice(&decryptor.end()?);
+        Ok(plaintext)
     }
 
     #[test]

@@ -48,7 +48,8 @@ pub async fn get(
     range: &KeyRange,
 ) -> Result<(RestorePoint, Vec<KeyValue>), Error> {
     let (found, pairs) = read_by_any_route(archive, wanted, range).await?;
-    // All states with one revision have the same keys.
+    // All states with one revision have the same keys, so the caveats about other states of that revision are
+    // dropped.
     Ok((RestorePoint { hidden_by: None, changes: Changes::default(), ..found }, pairs))
 }
 
@@ -64,6 +65,7 @@ pub async fn preview(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, 
     Ok(read_by_any_route(archive, wanted, &KeyRange::Key(Bytes::new())).await?.0)
 }
 
+/// Reads `range` in the wanted state. If an object of a route is damaged or missing, another route is tried.
 async fn read_by_any_route(
     archive: &Archive,
     wanted: Wanted,
@@ -101,6 +103,7 @@ pub(crate) async fn in_memory<'a>(
     let mut state = backend.begin_receiving(backend::Target::memory()).map_err(Error::local)?;
     let mut rows = Rows { needed: &needed, current: HashMap::new(), last: Row::default() };
     read_pairs(archive, &route.full, Budget::Unlimited, progress, |bucket, key, value| {
+        // `REVISIONS` is the bbolt bucket with the versions of keys. All other buckets are copied unchanged.
         if bucket == REVISIONS { rows.add(key, value) } else { state.put(bucket, key, value) }
     })
     .await?;
@@ -108,6 +111,7 @@ pub(crate) async fn in_memory<'a>(
     Ok((LoadedFull::new(&route.full, backend, state)?.open(Budget::Unlimited)?, needed))
 }
 
+/// Replays `route` in memory. Returns the state that was reached, and its pairs in `range`.
 async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Reached, Vec<KeyValue>), Error> {
     let (wanted, progress): (_, Progress<'_>) = (|key: &[u8]| range.contains(key), &mut |_, _, _| {});
     let (mut replay, needed) = in_memory(archive, route, &wanted, progress).await?;
@@ -124,6 +128,7 @@ async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Rea
     Ok((reached, pairs))
 }
 
+/// The request in an entry, unless the entry is a configuration change or cannot be decoded.
 pub(crate) fn request_of(entry: &Entry) -> Option<InternalRaftRequest> {
     (entry.kind == EntryKind::Normal).then(|| api::raft_request::decode(&entry.data[..]).ok()).flatten()
 }
@@ -164,10 +169,12 @@ pub(crate) struct Needed<'a> {
 }
 
 impl Needed<'_> {
+    /// Whether the replay must keep the value of `key`.
     fn has_value(&self, key: &[u8]) -> bool {
         (self.wanted)(key) || self.compared.contains(key)
     }
 
+    /// Adds the keys on which the result of `request` depends.
     fn add(&mut self, request: &InternalRaftRequest) {
         request.put.iter().for_each(|put| self.add_put(put));
         request.delete_range.iter().for_each(|delete| self.inspected.add(&delete.key, &delete.range_end));
@@ -178,6 +185,7 @@ impl Needed<'_> {
     }
 
     fn add_put(&mut self, put: &PutRequest) {
+        // Such a put fails unless the key exists.
         if put.ignore_value || put.ignore_lease {
             self.inspected.add(&put.key, &[]);
         }
@@ -250,6 +258,7 @@ impl Rows<'_> {
         let (key, lease) = Record::key_and_lease(record).ok_or_else(malformed)?;
         name.clone_into(&mut self.last.0);
         record.clone_into(&mut self.last.1);
+        // The name of a deletion's row is longer by a tombstone mark.
         let exists = name.len() == size_of::<RowKey>();
         if exists && self.needed.has_value(key) {
             self.current.insert(key.to_vec(), self.last.clone());

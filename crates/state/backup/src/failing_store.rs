@@ -69,6 +69,7 @@ struct Share {
 }
 
 impl Share {
+    /// The objects that clients find at the path now.
     fn visible(&self) -> InMemory {
         match *self.mounted.lock() {
             Mounted::Share | Mounted::ReadOnlyShare => self.objects.lock().clone(),
@@ -76,6 +77,7 @@ impl Share {
         }
     }
 
+    /// What the path leads to: a file system with its mount point, or nothing.
     fn place(&self) -> Place {
         let on = |mount_point: &str| {
             let id = format!("{mount_point} {}", self.replacements.load(Ordering::Relaxed));

@@ -83,9 +83,11 @@ fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
 /// Creates a file that the same users can read as its folder. If the file gets another group than the folder,
 /// the folder's group needs the file's read permission for others.
 fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
+    // The folder's read and write permissions, and always those of the owner.
     let allowed = dir.mode() & 0o666 | 0o600;
     let for_others = (allowed & 0o040) >> 3;
     let file = File::options().write(true).create_new(true).mode(allowed | for_others).open(path)?;
+    // If the file has the folder's group after all, remove the extra permission for others.
     if for_others & !allowed != 0
         && let Ok(own) = file.metadata()
         && own.gid() == dir.gid()
@@ -97,13 +99,16 @@ fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
     Ok(file)
 }
 
+/// Writes `pieces` to `file`, and syncs it. Fails if they end before `size` bytes without an empty piece.
 fn fill(
     file: &File,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
     to_error: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
+    // While this guard lives, the pauses for other disk users end after `SMALL_FILE_PATIENCE`.
     let _hurry = (size <= SMALL_FILE).then(|| Pace::current().hurry_after(SMALL_FILE_PATIENCE).enter());
+    // This writer flushes the file in small steps, with the pauses of the thread's pace in between.
     let mut stepped = SteppedFile::new(file);
     let mut written = 0;
     let mut has_ended = false;

@@ -51,6 +51,8 @@ pub(crate) struct FolderChecks {
     /// The leader's own marker at the last poll or scan. Polls list from this name on, since the markers of a
     /// copy of the cluster sort after it.
     own: Option<String>,
+    /// When the next poll and spot check are due. Like all times here, it counts from the start of the
+    /// process.
     poll_due: Duration,
     /// The time until which every round scans. `None` if that period begins with the next successful scan.
     scan_until: Option<Duration>,
@@ -81,6 +83,7 @@ impl FolderChecks {
         own: &str,
         now: Duration,
     ) -> Result<(), Error> {
+        // List from the previous own marker, so that no file since the last poll is missed.
         let from = self.own.as_deref().map_or(own, |before| before.min(own));
         let listed = archive.objects.list_after(PUBLISHED, from.trim_end_matches(".json")).await?;
         let files = || listed.iter().filter_map(|object| object.name.rsplit('/').next());
@@ -138,11 +141,15 @@ impl FolderChecks {
         (timeline, first): (Option<&Timeline>, u64),
         now: Duration,
     ) -> Result<(), Error> {
+        // Listing from index 0 makes this audit an inventory.
         let from = if now >= self.inventory_due { 0 } else { first };
         catalog.list_objects(archive, from).await?;
+        // Whether `name` is a manifest's increment that begins before `index`.
         let is_before = |name: &str, index| {
             IncrementName::parse(name).is_some_and(|name| name.owner == Owner::Manifest && name.first < index)
         };
+        // The number of names that an audit without an inventory lists. Each manifest counts twice, since it
+        // has a marker.
         let names =
             catalog.objects.keys().filter(|name| !is_before(name, first)).count() + 2 * catalog.names.len();
         self.audit_due = now + AUDITS.max(AUDIT_PER_NAME * names as u32);
@@ -150,6 +157,7 @@ impl FolderChecks {
             self.inventory_due = now + INVENTORY_PER_NAME * catalog.objects.len() as u32;
         }
         self.poll_due = now + POLLS;
+        // Keep the earlier findings only for the increments that were not listed this time.
         self.defects.retain(|name, _| is_before(name, from));
         self.defects.extend(timeline.into_iter().flat_map(|timeline| catalog.known_defects(timeline)));
         Ok(())

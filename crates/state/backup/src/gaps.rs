@@ -40,6 +40,7 @@ impl fmt::Display for Gap {
 impl Gap {
     /// Whether the retention would have deleted the gap's revisions anyway by the uptime `now`.
     pub(crate) fn has_aged_out(self, now: i64, retention: Retention) -> bool {
+        // `retention.all` is the seconds for which every point in time is kept.
         now - self.uptime > retention.all.max(SHORTEST_REPORT)
     }
 
@@ -52,6 +53,7 @@ impl Gap {
 /// The parts of `gaps` that lie outside the restorable `ranges`, in order and without overlaps.
 pub(crate) fn current(mut gaps: Vec<Gap>, ranges: &[(Moment, Moment)]) -> Vec<Gap> {
     for (from, to) in ranges {
+        // The parts of a gap before and after this range. Either may be empty.
         let around = |gap: Gap| {
             [
                 Gap { last: gap.last.min(from.revision - 1), ..gap },
@@ -62,6 +64,7 @@ pub(crate) fn current(mut gaps: Vec<Gap>, ranges: &[(Moment, Moment)]) -> Vec<Ga
     }
     gaps.retain(|gap| gap.first <= gap.last);
     gaps.sort_by_key(|gap| gap.first);
+    // Merge the gaps that overlap or touch.
     gaps.dedup_by(|next, gap| {
         let is_adjacent = next.first <= gap.last + 1;
         if is_adjacent {
@@ -83,6 +86,7 @@ impl Timeline {
             if manifest.objects().any(|(name, _)| defects.contains_key(name)) {
                 let first = manifest.full.revision;
                 let last = manifest.end().revision;
+                // Add all revisions of the manifest. `current` then removes those that can still be restored.
                 gaps.push(Gap { first, last, uptime: now - uptime.since(manifest) });
             }
         }

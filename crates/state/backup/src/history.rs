@@ -40,8 +40,12 @@ impl History {
         let catalog = Catalog::load(archive).await?;
         let timelines = catalog.timelines();
         let timeline = choose(&catalog, &timelines, wanted)?.clone();
-        let locked: Defects = lacking_keys(archive, &timeline).collect();
-        if let Some(why) = locked.values().next().filter(|_| timeline.fulls(&locked).next().is_none()) {
+        // The objects that are encrypted with a key that was not given. Fail if that includes all full
+        // backups.
+        let undecryptable: Defects = lacking_keys(archive, &timeline).collect();
+        if let Some(why) =
+            undecryptable.values().next().filter(|_| timeline.fulls(&undecryptable).next().is_none())
+        {
             return Err(Error::NotCovered(format!("the backups need their key in --key-file: {why}")));
         }
         let others = timelines.iter().filter(|other| other.id != timeline.id);
@@ -49,7 +53,7 @@ impl History {
             archive: archive.clone(),
             others: others.map(|other| (other.id, other.last())).collect(),
             broken: catalog.broken_manifests().map(str::to_owned).collect(),
-            defects: locked.into_iter().chain(catalog.defects(&timeline)).collect(),
+            defects: undecryptable.into_iter().chain(catalog.defects(&timeline)).collect(),
             timeline,
         })
     }
@@ -116,6 +120,8 @@ impl History {
     /// # Errors
     /// No route passes that state.
     pub fn route(&self, revision: i64, until: i64, earlier: usize, floor: i64) -> Result<Route, Error> {
+        // For the error: the last revision before `revision` that a replay reaches, after which the gap
+        // begins.
         let reached = self.last_change(revision).unwrap_or(revision).min(revision - 1);
         let missing = || Error::NotCovered(self.gap(reached, revision));
         let has_state = |(from, to): &(Moment, Moment)| (from.revision..=to.revision).contains(&revision);
@@ -124,6 +130,8 @@ impl History {
         let is_before =
             |full: &&Full| (from.index..=to.index).contains(&full.index) && full.revision <= revision;
         let fulls: Vec<&Full> = self.timeline.fulls(&self.defects).filter(is_before).collect();
+        // The number of full backups before the last one at or below `floor`. The route begins at none of
+        // them.
         let needless = fulls.iter().rposition(|full| full.revision <= floor).unwrap_or(0);
         let full =
             fulls[needless..].iter().rev().take(earlier.saturating_add(1)).next_back().ok_or_else(missing)?;
@@ -175,8 +183,8 @@ impl History {
     ) -> Result<Shared, Error> {
         let mut replay = Replay::unnamed(&self.archive, &route.full, progress).await?;
         observer.begin(&replay.shared)?;
-        let way = (&route.log[..], route.target);
-        replay.follow_with(&self.archive, way, |entry| entry, Some(observer), progress).await?;
+        let log_and_target = (&route.log[..], route.target);
+        replay.follow_with(&self.archive, log_and_target, |entry| entry, Some(observer), progress).await?;
         Ok(replay.shared)
     }
 
@@ -191,9 +199,18 @@ impl History {
         observer: &mut dyn Observer,
         progress: Progress<'_>,
     ) -> Result<(), Error> {
+        // `needed.reduce` removes from each entry the values that the replay does not need.
         let (mut replay, needed) = in_memory(&self.archive, route, wanted, progress).await?;
         observer.begin(&replay.shared)?;
-        let way = (&route.log[..], route.target);
-        replay.follow_with(&self.archive, way, |entry| needed.reduce(entry), Some(observer), progress).await
+        let log_and_target = (&route.log[..], route.target);
+        replay
+            .follow_with(
+                &self.archive,
+                log_and_target,
+                |entry| needed.reduce(entry),
+                Some(observer),
+                progress,
+            )
+            .await
     }
 }

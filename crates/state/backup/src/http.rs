@@ -51,6 +51,7 @@ const MIN_BYTES_PER_SECOND: usize = 100_000;
 /// The bytes by which the progress of an upload is measured.
 const PIECE: usize = 64 << 10;
 
+/// The advice for an operator who has no AWS credentials.
 const NO_AWS: &str =
     "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine an IAM role";
 
@@ -83,6 +84,7 @@ impl Connector {
         Connector { tls, proxies, connect_timeout: CONNECT, stall_timeout: STALL_TIMEOUT, user_agent: None }
     }
 
+    /// Connects to the server of `to`, directly or through a proxy, with TLS for `https`.
     async fn dial(&self, to: Uri) -> io::Result<Dialled> {
         let is_secure = to.scheme_str() == Some("https");
         let mut tcp = TcpConnector::new();
@@ -176,6 +178,7 @@ impl HttpService for Requests {
             Duration::ZERO
         });
         let length = request.body().content_length();
+        // The time that the bytes in the socket buffers may need to reach the server.
         let sending = Duration::from_secs((length.min(BUFFERED) / MIN_BYTES_PER_SECOND) as u64);
         let metadata = METADATA.iter().find(|(path, _)| request.uri().path().starts_with(path));
         let rejections = rejections(&request);
@@ -194,6 +197,8 @@ impl HttpService for Requests {
         let response =
             while_progressing(self.client.request(request), &progress, stall_timeout + sending).await;
         let response = response.ok_or_else(timed_out).and_then(|response| response.map_err(failure));
+        // The library queries a metadata service only as its last source of credentials. If that service is
+        // absent, report the missing credentials instead.
         if let Some((_, advice)) = metadata
             && response.as_ref().map_or(true, |response| response.status() == StatusCode::NOT_FOUND)
         {
@@ -335,6 +340,7 @@ fn causes(error: &(dyn StdError + 'static)) -> String {
     chain(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
+/// An error, followed by its sources.
 fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }

@@ -24,7 +24,7 @@ struct Encoded {
     /// Each is a `raftpb.Entry`.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
-    /// When states within these entries were first seen, in order.
+    /// Samples of the time index: when the leader first saw some of the states after these entries, in order.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
     /// When each state was current. Absent in the increments of the first release: see `legacy`.
@@ -59,7 +59,9 @@ pub(crate) struct Outline {
     pub(crate) entry: String,
     /// The encoded size of the entries.
     pub(crate) size: u64,
+    /// See [`Increment::moments`].
     pub(crate) moments: Vec<Moment>,
+    /// See [`Increment::spans`].
     pub(crate) spans: Vec<Span>,
 }
 

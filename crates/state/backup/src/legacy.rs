@@ -29,6 +29,7 @@ pub(crate) fn identity(history: u32, last: u64) -> (Id, Id, u64) {
 
 /// Whether a timeline is a history of the first release.
 fn is_history(timeline: Id) -> bool {
+    // `identity` uses the 32-bit history number as the ID. Random IDs are always larger.
     timeline.0 <= u32::MAX.into()
 }
 
@@ -61,6 +62,7 @@ pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) 
 /// Whether `other` comes after the timeline that ends with `end`, if one of them is of the first release. A
 /// higher history number alone does not prove that, since two histories could be written at the same time.
 pub(crate) fn replaces(entries: &[CatalogEntry], other: &CatalogEntry, end: &CatalogEntry) -> bool {
+    // So the history of `other` must also have begun no earlier than the last state of `end`.
     let own = entries.iter().filter(|entry| entry.name.history == other.name.history);
     (end.name.is_legacy || is_history(other.name.timeline))
         && other.name.history > end.name.history
@@ -82,6 +84,7 @@ pub(crate) async fn spans(
     let moments = archive.read_increment(part).await?.moments;
     let noted = moments.into_iter().filter(|moment| moment.index > before.index);
     let states: Vec<Moment> = [before].into_iter().chain(noted).chain([part.end()]).collect();
+    // Each state was current until the second before the next one was first seen.
     let spans = states.windows(2).map(|pair| Span::observed(pair[0], pair[1].time - 1));
     Ok(spans.chain([Span::observed(part.end(), part.time)]).filter(|span| span.from <= span.until).collect())
 }
@@ -100,10 +103,12 @@ pub(crate) fn last_time(timeline: &Timeline) -> Option<i64> {
     parts.filter(|part| part.stored.is_none()).map(|part| part.time).max()
 }
 
-/// Whether an inferred span agrees with the times of the increments that have no periods.
-/// [`time_index::ClockHistory::admits`] makes the same check against periods.
+/// Whether an inferred span, which no member has observed directly, agrees with the times of the increments
+/// that have no periods. [`time_index::ClockHistory::admits`] makes the same check against periods.
 pub(crate) fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
     parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
+        // An increment with an earlier state must not be dated after the span begins, nor one with a later
+        // state before the span ends. `RESOLUTION` is the tolerance in seconds.
         let is_earlier = part.revision < span.revision;
         let is_later = part.last > span.index && part.revision > span.revision;
         let is_dated_too_late = is_earlier && part.time > span.from + RESOLUTION;
@@ -140,6 +145,7 @@ impl Observed {
     /// The seconds for which the cluster is known to have run since the first entry after `index`.
     pub(crate) fn after(&self, index: u64) -> i64 {
         let mut seconds = 0;
+        // The periods may overlap, so only the seconds after `reached` are added.
         let mut reached = i64::MIN;
         for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {
             seconds += (until - from.max(reached)).max(0);

@@ -49,6 +49,16 @@
 //! | object | A file in the backup directory, or an object in the bucket. Each cluster ID has its own *folder* of objects. |
 //! | state | The cluster's data after one Raft entry. It is identified by the entry's index, the revision and a time. |
 //! | writer | One leader in one term, with a random ID. It works in *rounds*: check the folder, upload new entries, publish a manifest. |
+//! | moment | A [`Moment`]: the index, the revision and the time of a state. |
+//! | time index | A member's samples of when each state was current. The writer reads it as `source.moments()`. `newest(time)` returns the last applied state; a caller that needs no time passes 0. |
+//! | source | The variable `source` is the member in which the writer runs ([`Source`]). It is unrelated to a *source cluster*. |
+//! | archive, catalog | An [`Archive`] reads and writes the objects of one cluster. A [`Catalog`] is a listing of that folder, with the parsed manifests (`entries`) and the files in `published` (`markers`). |
+//! | store | The member's database, in a replay. The type [`Store`], and `store` in `objects`, mean the directory or bucket of the backups instead. |
+//! | head, end | A head is a manifest that no other one follows. A timeline's `end` is its newest manifest, and `last()` is its last state. |
+//! | closed | A manifest is closed if its writer has recorded in it that it stops. |
+//! | range | Consecutive states that can all be restored, given by the first and the last one. |
+//! | first release | The first release of Cairn. Its *legacy* manifests name no timeline and no writer. |
+//! | planted fault | A deliberate bug that only this crate's tests can enable. `is_planted(…)` is always false in the product. |
 //! | part | An increment, as a manifest lists it ([`Part`]). |
 //! | route | A full backup, and the increments that lead from it to a requested state. A *replay* applies them. |
 //! | marker, note | A small object in the subfolder `published`. A marker shows that a manifest was written. A note is a message between processes. The *location marker* is another object, which identifies the backup location. |

@@ -22,18 +22,22 @@ use crate::timeline::Timeline;
 const RUNNING: &str = "recheck-running-";
 
 impl Catalog {
+    /// The timelines that no later one has replaced.
     pub(crate) fn latest(&self) -> impl Iterator<Item = Timeline> {
         self.timelines().into_iter().filter(|timeline| timeline.is_latest)
     }
 
     /// Whether the last timeline that has begun lacks a backup.
     pub(crate) fn awaits_first_backup(&self) -> bool {
+        // `successor` finds the note of a later timeline that has begun, but has no manifest yet.
         self.names.is_empty() || self.latest().any(|timeline| self.successor(&timeline).is_some())
     }
 
     /// The seconds from now within which an idle leader would publish its next manifest. Negative if that
     /// time has passed.
     pub(crate) fn idle_manifest_in(&self) -> i64 {
+        // An idle leader publishes every `IDLE_HEARTBEAT` seconds, and may need `HEARTBEAT` more for its
+        // round.
         self.latest().map(|timeline| timeline.last().time).max().unwrap_or(0) + IDLE_HEARTBEAT + HEARTBEAT
             - unix_time()
     }
@@ -69,15 +73,15 @@ pub(crate) async fn respond(
 }
 
 /// Returns the members that the latest timelines and the leaders' response notes name. Only files for which
-/// `counts` returns true are considered.
+/// `is_considered` returns true are considered.
 pub(crate) async fn members(
     archive: &Archive,
     catalog: &Catalog,
-    counts: impl Fn(&str) -> bool,
+    is_considered: impl Fn(&str) -> bool,
 ) -> Result<Vec<Member>, Error> {
-    let latest = catalog.latest().filter(|timeline| counts(&timeline.end.name.file));
+    let latest = catalog.latest().filter(|timeline| is_considered(&timeline.end.name.file));
     let mut found: Vec<_> = latest.flat_map(|timeline| timeline.newest().members.clone()).collect();
-    for note in catalog.markers.keys().filter(|file| file.starts_with(RUNNING) && counts(file)) {
+    for note in catalog.markers.keys().filter(|file| file.starts_with(RUNNING) && is_considered(file)) {
         let text = archive.objects.get(&format!("{PUBLISHED}/{note}")).await?;
         found.extend(serde_json::from_slice::<Vec<Member>>(&text).unwrap_or_default());
     }
@@ -133,6 +137,7 @@ async fn request_and_wait(
             return Ok(Some(now));
         }
         left -= 1;
+        // Retry the note every `HEARTBEAT` seconds. Once it is written, the shorter wait applies.
         if !is_requested && left % HEARTBEAT == 0 && archive.request_recheck(cause).await {
             (is_requested, left) = (true, HEARTBEAT);
         }

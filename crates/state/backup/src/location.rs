@@ -100,6 +100,8 @@ pub(crate) async fn inspect(archive: &Archive, record: &Record) -> Result<(Locat
     Ok((finding, place))
 }
 
+/// Determines the status of a location whose URL is the recorded one, by the table above. `is_inherited`
+/// means that a restore or a promotion has taken the record over from another cluster.
 async fn compare(
     archive: &Archive,
     recorded: &Location,
@@ -114,6 +116,8 @@ async fn compare(
         let is_same = is_own_marker && !is_inherited && place.volume() == recorded.volume.as_ref();
         return Ok(if is_same { LocationStatus::Recorded } else { LocationStatus::Unmarked });
     }
+    // The status if the marker is really gone. Another cluster's marker is no evidence that this cluster has
+    // lost backups.
     let emptied = if is_own_marker { LocationStatus::Emptied } else { LocationStatus::Unmarked };
     let (now, before) = match (place, &recorded.volume) {
         _ if is_planted(Fault::MissingMeansEmptied) => return Ok(emptied),
@@ -122,6 +126,7 @@ async fn compare(
         (Place::Directory(Some(now)), Some(before)) => (now, before),
         (Place::Directory(_), _) => return Ok(LocationStatus::Away("the directory lacks them".to_owned())),
     };
+    // Both mount points are prefixes of the directory's path, so the longer one is mounted below the other.
     let is_mounted_over = now.mount_point.len() > before.mount_point.len();
     Ok(if now.id == before.id {
         emptied

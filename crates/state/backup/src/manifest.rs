@@ -16,7 +16,8 @@
 //! a new timeline has begun after that manifest. A note `published/recheck-CAUSE` makes a running leader read
 //! the folder and respond: see `liveness`. `tail` and `location` have objects of their own.
 //!
-//! Only compression needs format 2. `legacy` reads the names and manifests of older folders.
+//! A manifest has format 2 if it lists a compressed object, and otherwise format 1, which older releases read
+//! too. `legacy` reads the names and manifests of older folders.
 
 pub(crate) use base16ct::lower::encode_string as hex;
 use bolt::digest::Digest;
@@ -151,6 +152,7 @@ impl Part {
 /// A full backup and the increments that follow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
+    /// The version of the manifest's format.
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
@@ -169,7 +171,8 @@ pub struct Manifest {
     pub full: Full,
     /// The increments, in order and without gaps. The first may begin before the end of the full backup.
     pub log: Vec<Part>,
-    /// The spans during which the last state was current. They move into the next increment.
+    /// The spans during which the last state was current. When the next increment is written, it stores these
+    /// spans, and this list is cleared.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) spans: Vec<Span>,
     /// Where the manifest's timeline has branched from another one.
@@ -248,6 +251,7 @@ impl Manifest {
         increments >= least.max(uploaded(&self.full.stored, self.full.size))
     }
 
+    /// The last increment, if it reaches beyond the full backup.
     fn last_part(&self) -> Option<&Part> {
         self.log.last().filter(|last| last.last > self.full.index)
     }
@@ -285,6 +289,8 @@ impl Manifest {
         self.format = if is_compressed { 2 } else { 1 };
         let bytes = serde_json::to_vec(self).map_err(Error::local)?;
         let history = self.history;
+        // The field `FULL` of the name: the index of the full backup, or a later index that identifies a
+        // segment.
         let full = self.base().encode();
         let last = self.end().index;
         let (term, _) = self.end_entry();
@@ -320,8 +326,10 @@ impl Manifest {
 pub(crate) struct ManifestName {
     /// The name without a folder.
     pub(crate) file: String,
+    /// See [`Manifest::history`].
     pub(crate) history: u32,
-    /// The index of the full backup, or a later one: an encoded `segments::Base`.
+    /// Where the list of increments begins: the index of the full backup, or a later index for a segment and
+    /// for a manifest that segments continue. See `segments::Base`.
     pub(crate) full: u64,
     /// The last index.
     pub(crate) last: u64,

@@ -19,6 +19,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_sec
 /// Pauses that double while the cluster stays the same.
 #[derive(Default)]
 struct Pauses {
+    /// The length of the previous pause.
     last: Duration,
     /// The term and the connected peers when the pauses last began anew.
     cluster: (u64, Vec<u64>),
@@ -51,6 +52,7 @@ pub(crate) fn name(member: u64) -> String {
 pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     let name = name(source.id());
     let mut pauses = Pauses::default();
+    // Until the member has caught up, it does not know the record, which decides whether it may write here.
     while !source.is_current() {
         source.sleep(TICK / 10).await;
     }
@@ -80,6 +82,7 @@ pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
 /// be about to register. A new leader reports them at once if no other member is registered. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
     let mut pauses = Pauses::default();
+    // The members that were unregistered before the last pause.
     let mut suspects = Vec::new();
     let mut checked_term = None;
     loop {
@@ -95,6 +98,7 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
             source.watch(PAUSES.1).await;
             continue;
         };
+        // True at the first check of a term, if the leader is the only registered member.
         let is_certain = std::mem::replace(&mut checked_term, term) != term && is_alone;
         let mut unregistered = missing.clone();
         unregistered.retain(|peer| is_certain || suspects.contains(peer));
@@ -112,6 +116,8 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
             pauses.last = pauses.last.min(2 * PAUSES.0);
         }
         control.state.lock().status.unregistered.clone_from(&unregistered);
+        // After an interrupted pause, a member may have had no time to register, so only those already
+        // reported stay suspects.
         suspects = if pauses.wait(source, 2).await { missing } else { unregistered };
     }
 }

@@ -143,6 +143,7 @@ impl Objects {
 
     fn open_in(url: &str, tls: &tls::Client, environment: &Environment) -> Result<Objects, Error> {
         let url = url.trim_end_matches(['\r', '\n']);
+        // `secrets::place` returns the URL without its credentials and options.
         let about = |why: &str| format!("{}: {why}", api::secrets::place(url));
         let mut warnings = Vec::new();
         // The comment stays part of the URL, because earlier backups may have been written to the path that
@@ -159,6 +160,7 @@ impl Objects {
         Ok(Objects { warnings: warnings.iter().map(|why| about(why)).collect(), ..objects })
     }
 
+    /// Opens the folder at `url`, and adds to `warnings`. The caller prefixes the messages with the URL.
     fn at(
         url: &str,
         tls: &tls::Client,
@@ -187,6 +189,7 @@ impl Objects {
             _ => return Err(INVALID_SCHEME.to_owned()),
         };
         let (mut place, query) = rest.split_once('?').unwrap_or((rest, ""));
+        // Strip `user:password@`. An `@` without a colon in the first segment belongs to the path.
         if let Some((user, after)) = place.rsplit_once('@')
             && user.split('/').next().is_some_and(|name| name.contains(':'))
         {
@@ -332,6 +335,8 @@ impl Objects {
         let path = self.path(name);
         let bytes = Bytes::from(bytes);
         let mut written = self.put_object(&path, bytes.clone()).await;
+        // A bucket with Object Lock rejects uploads without a checksum, and names this header. Retry with a
+        // checksum.
         if written.as_ref().is_err_and(|error| error.to_string().to_ascii_lowercase().contains("content-md5"))
         {
             self.rejected.uploads_without_checksum.store(true, Ordering::Relaxed);
@@ -494,6 +499,7 @@ impl Objects {
     ) -> Result<(), Error> {
         let path = self.path(name);
         let mut received = 0;
+        // The size and the ETag in the first response. A resumed download must have the same ones.
         let mut first = None;
         let to_error = || Error::store("read", name);
         loop {
@@ -522,6 +528,7 @@ impl Objects {
                         received += piece.len() as u64;
                         take(piece).await?;
                     }
+                    // This request has made progress, so resume with another one.
                     Some(Err(_)) if from < received && received < size => break,
                     Some(Err(error)) => return Err(to_error()(error)),
                 }
@@ -735,6 +742,7 @@ async fn put_file(
 /// Reads a file in paced steps. The library's own reader is not paced, and changes threads for every 8 KiB.
 fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
     let steps = stream::try_unfold((Disk::of(&file), file), |(disk, file)| async {
+        // The disk and the file move to the thread, and are returned for the next step.
         let (step, open) = on_disk_thread(move || (folder::read_step(&file, &disk), (disk, file))).await?;
         step.map(|step| (!step.is_empty()).then_some((step, open)))
     });

@@ -50,8 +50,10 @@ impl<'a> Written<'a> {
         part: &Part,
     ) -> Option<Self> {
         let (revision, events) = applied.events.as_ref()?;
+        // The first sample at or after this entry.
         let seen = moments.get(moments.partition_point(|moment| moment.index < entry.index.0));
         let time = seen.map_or(part.time, |moment| moment.time);
+        // `applied.id` is the ID of the client's request, or 0 if no client waits for the entry.
         Some(Written { revision: *revision, events, time, entry, is_requested: applied.id != 0 })
     }
 
@@ -75,6 +77,7 @@ impl<'a> Written<'a> {
 pub(crate) fn may_compact(entry: &Entry) -> bool {
     let writes =
         |one: InternalRaftRequest| one.put.is_some() || one.delete_range.is_some() || one.txn.is_some();
+    // `is_simple_write` recognizes the most common writes from their bytes, which saves decoding them.
     !raft_request::is_simple_write(&entry.data) && !writes(request(entry))
 }
 

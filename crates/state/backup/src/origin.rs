@@ -34,6 +34,7 @@ pub fn state_digest(state: &Shared) -> Result<String, mvcc::ReadError> {
 /// `highest` grows a little in between.
 pub fn default_bump(revision: i64, highest: i64) -> u64 {
     const STEP: u64 = 1_000_000_000;
+    // How far the restored revision is below the highest one.
     let behind = u64::try_from(highest.saturating_sub(revision)).unwrap_or(0);
     (behind.saturating_add(STEP / 2) / STEP + 1).saturating_mul(STEP)
 }

@@ -23,7 +23,7 @@ pub struct Unrestored {
 /// Returns older backups whose data the timeline `own` of `cluster` lacks.
 ///
 /// These are the first timeline that the manifests of `own` record as unrestored. If they record none, and no
-/// operator chose the empty start ([`is_unchosen`](crate::Beginning::is_unchosen)), they are the last
+/// operator chose the empty start ([`is_unchosen`](crate::DataOrigin::is_unchosen)), they are the last
 /// timeline that ended before `own` began, provided that it ended at a higher revision. A timeline that
 /// continues another one after a gap never begins at a lower revision.
 ///
@@ -39,15 +39,18 @@ pub async fn unrestored(
     let catalog = load(&Archive::of(root, cluster, Keys::default())).await?;
     let timelines = catalog.timelines();
     let Some(own_timeline) = timelines.iter().find(|one| one.id == own) else { return Ok(None) };
+    // `left_out` returns the timelines that the manifests record as unrestored, unless they are retired.
     if let Some(older) = own_timeline.left_out(&timelines).first() {
         return Ok(Some(describe(older.id, older.last(), true, None)));
     }
+    // A timeline with a parent has continued or restored another one, and so has not started empty.
     if !is_unchosen || own_timeline.newest().parent.is_some() {
         return Ok(None);
     }
     let (begin, _) = own_timeline.extent();
     // `begin` is the true beginning of `own` only while its first backup exists. Afterwards, an unrelated
-    // cluster that has stopped in the meantime would look like a predecessor.
+    // cluster that has stopped in the meantime would look like a predecessor. The oldest manifest is the
+    // first one if its uptime is no longer than the time that it covers, plus one round (`HEARTBEAT`).
     let knows_beginning = own_timeline.manifests().next().is_some_and(|first| {
         first.uptime.is_some_and(|uptime| uptime <= first.end().time - begin.time + HEARTBEAT)
     });
@@ -63,7 +66,8 @@ pub async fn unrestored(
             || timelines.iter().any(|one| one.last().time > begin.time)
             || await_sign(&archive, catalog, drop).await?.is_some()
         {
-            // The other cluster may have run at the same time as this one, and so only shares the URL.
+            // The other cluster may have run at the same time as this one, or its leader has just responded
+            // with a sign of life. So it only shares the URL.
             continue;
         }
         let ahead = timelines.into_iter().filter(|one| one.last().revision > begin.revision);
@@ -71,6 +75,7 @@ pub async fn unrestored(
     }
     let last = older.into_iter().max_by_key(|(_, one)| one.last().time).filter(|(_, one)| !one.is_retired);
     Ok(last.map(|(other, one)| {
+        // Backups under another ID are this cluster's own if the two clusters have a member in common.
         let is_own = other != cluster && one.has_one_of(&own_timeline.newest().members);
         describe(one.id, one.last(), is_own, (other != cluster && !is_own).then_some(other))
     }))

@@ -22,6 +22,7 @@ use crate::timeline::Timeline;
 
 impl Timeline {
     fn has_keys(&self) -> bool {
+        // An empty store has revision 1.
         self.last().revision > 1
     }
 
@@ -48,6 +49,8 @@ impl Timeline {
 impl Catalog {
     /// The protected ones among `timelines`, which are all timelines of this catalog.
     pub(crate) fn protected_timelines<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        // Besides the latest timelines, these are protected: those that an unreplaced timeline has left out,
+        // and the newest one with keys.
         let heads = timelines.iter().filter(|one| !self.is_followed(&one.end));
         let mut ids =
             BTreeSet::<Id>::from_iter(heads.flat_map(|one| one.left_out(timelines)).map(|one| one.id));
@@ -71,6 +74,8 @@ impl Catalog {
 /// an earlier one.
 pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wanted) -> Result<(), Error> {
     let left_out = chosen.left_out(timelines);
+    // All kinds of recovery share the rule in `recovery::decide`: data that survive elsewhere, here in the
+    // left-out timelines, are dropped only at an explicit request.
     let facts = RecoveryFacts {
         recovery_kind: RecoveryKind::Restore,
         surviving: if left_out.is_empty() { Surviving::Nothing } else { Surviving::State },

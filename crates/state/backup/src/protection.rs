@@ -55,6 +55,7 @@ fn parse(retention: Option<&str>) -> Option<Retention> {
 }
 
 impl Protection {
+    /// The protection that satisfies both.
     fn union(self, other: Protection) -> Protection {
         Protection {
             has_key_file: self.has_key_file || other.has_key_file,
@@ -83,6 +84,8 @@ impl Protection {
         }
         for other in archive.neighbours().await {
             let names = Catalog::of_names(&other).await?.names;
+            // Whether this cluster has the timeline that was restored. A branch of a forked timeline is
+            // identified by its writer.
             let is_there = |parent: Parent| {
                 names.iter().any(|name| [name.timeline, name.writer].contains(&parent.timeline))
             };
@@ -139,6 +142,7 @@ pub(crate) fn require_key(source: &impl Source, keys: &Keys, is_encrypted: bool)
         )));
     }
     let (record, members) = recorded(source);
+    // Each member's setting of `--backup-key-file`.
     let chosen = || members.iter().map(|flags| flags.as_ref().map_or(KeyFlag::Unset, |flags| flags.key));
     let fact = if keys.flag() == KeyFlag::Off && chosen().all(|key| key == KeyFlag::Off) {
         return Ok(());

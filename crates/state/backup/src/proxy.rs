@@ -13,6 +13,7 @@ use percent_encoding::percent_decode_str;
 pub(crate) struct Proxy {
     /// The proxy's URL, without user and password.
     pub(crate) uri: Uri,
+    /// The value of the header `Proxy-Authorization`, if the URL has a user.
     pub(crate) credentials: Option<HeaderValue>,
 }
 
@@ -29,6 +30,8 @@ impl Proxy {
         }
         let (user, address) =
             rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
+        // `Uri` accepts an invalid port, and then returns none. So without a port, the authority must be only
+        // the host.
         let has_valid_port =
             |uri: &Uri| uri.port().is_some() || uri.authority().map(|all| all.as_str()) == uri.host();
         let uri = format!("http://{address}").parse().ok().filter(has_valid_port);
@@ -85,6 +88,7 @@ fn covers(entry: &str, host: &str, port: u16) -> bool {
             (Ok(IpAddr::V6(one)), Some(IpAddr::V6(other))) => (one.to_bits() ^ other.to_bits(), 128),
             _ => return false,
         };
+        // The address is in the network if their first `bits` bits are equal.
         return bits.parse::<u32>().is_ok_and(|bits| bits <= difference.leading_zeros() - (128 - width));
     }
     let name = match entry.rsplit_once(':').filter(|_| entry.parse::<IpAddr>().is_err()) {

@@ -55,6 +55,8 @@ impl Removed {
         let (names, refused) = archive.objects.delete_all(&wanted).await;
         let is_done = refused.is_none();
         if !is_done && self.refused.is_none() {
+            // `names` has the deleted objects in the order of `wanted`, so the first difference is an object
+            // that was kept.
             let same = wanted.iter().zip(&names).take_while(|(one, other)| one == other).count();
             (self.refused, self.kept) = (refused, wanted.get(same).cloned());
         }
@@ -102,6 +104,7 @@ impl Surplus {
     ) -> Result<Surplus, Error> {
         let read = |cache| Surplus::read(archive, Some(writer), retention, cache, NO_INCREMENTS);
         let surplus = match read(cache).await {
+            // An object is damaged or missing, so the cached manifests may be outdated.
             Err(error) if error.object().is_some() => read(Cache::new()).await?,
             surplus => surplus?,
         };
@@ -127,6 +130,8 @@ impl Surplus {
         let mut lost = Vec::new();
         let now = catalog.bucket_time();
         let mut checks = Checks::default();
+        // Whether a timeline was replaced more than `GRACE` ago, both by the bucket's clock and by the uptime
+        // since.
         let is_ended = |timeline: &&Timeline| {
             let written = catalog.written.get(&timeline.end.name.file);
             !timeline.is_latest
@@ -136,6 +141,7 @@ impl Surplus {
         let earlier =
             timelines.iter().filter(|timeline| own.is_latest && timeline.id != own.id).filter(is_ended);
         for timeline in earlier.chain([own]) {
+            // For an earlier timeline: the timeline that has replaced it, and the uptime since.
             let later = Some(own).filter(|own| own.id != timeline.id);
             let later = later.map(|own| (own, uptime_after(timeline, &timelines, own)));
             // Branches of a timeline share their older backups.
@@ -242,6 +248,8 @@ impl Surplus {
         let names: Vec<&ManifestName> =
             catalog.names.iter().filter(|name| groups.contains(&catalog.group_of(name))).collect();
         let mut removed = delete_manifests(archive, &catalog, &names).await;
+        // The deleted manifests. Their objects are deleted too, unless a remaining manifest or a tail lists
+        // them.
         let released: Vec<&CatalogEntry> =
             catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())).collect();
         let mut unneeded: BTreeSet<&str> = objects_of(released.iter().copied()).collect();
@@ -277,6 +285,9 @@ impl Surplus {
         delete_tails(archive, &now, &mut removed).await?;
         // A failure is ignored, since the next run retries.
         let _ = archive.objects.end_stale_uploads(now.bucket_time() - GRACE).await;
+        // A tombstone expires after the grace period if its marker is absent, and a request note after the
+        // grace period. A note of damage expires once no manifest lists its object. The note that a timeline
+        // has begun expires once a backup has reached its revision, and the manifest before it is gone.
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
             None if file.ends_with(DAMAGED) => {
@@ -370,6 +381,8 @@ fn lost_without(
     rest.entries.retain(|entry| !groups.contains(&entry.name.group()));
     let before = timeline.ranges(defects);
     let after = rest.ranges(defects);
+    // Pair the end of each remaining range with the beginning of the next. Such a hole is a loss if it has a
+    // state that can be restored now.
     let ends = [None].into_iter().chain(after.iter().map(|(_, to)| Some(*to)));
     let begins = after.iter().map(|(from, _)| Some(*from)).chain([None]);
     let has_states = |(end, begin): &(Option<Moment>, Option<Moment>)| {
@@ -434,8 +447,10 @@ fn surplus_of(
     let later =
         later.into_iter().flat_map(|(later, _)| usable(later, defects)).map(|(one, age)| dated(one, age));
     let backups: Vec<Dated> = earlier.chain(later).collect();
+    // The last usable backup of `timeline` stays, and the positions after it belong to the later timeline.
     let surplus = retention.surplus(&backups).into_iter().filter(|at| at + 1 < own.len());
     let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();
+    // All backups before the oldest retained one are surplus, including unusable ones.
     let oldest = own.iter().find(|one| !surplus.contains(&one.full.name)).map(|one| one.full.index);
     surplus.extend(
         timeline.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
@@ -464,7 +479,8 @@ pub(crate) async fn delete_manifests(
     wanted: &[&ManifestName],
 ) -> Removed {
     let mut names = Vec::new();
-    let mut unwritten = None;
+    // The error of a tombstone that could not be written.
+    let mut tombstone_error = None;
     for &name in wanted {
         let tombstone = format!("{}{DELETED}", name.file);
         if !name.is_legacy
@@ -473,7 +489,7 @@ pub(crate) async fn delete_manifests(
         {
             // The other manifests are still deleted, since the write may have failed because the bucket is
             // full.
-            unwritten = Some(error);
+            tombstone_error = Some(error);
             continue;
         }
         names.push(name);
@@ -485,6 +501,7 @@ pub(crate) async fn delete_manifests(
             .map(|file| format!("{PUBLISHED}/{file}"))
             .collect()
     };
+    // The deleted markers are collected separately, since only manifests are reported as removed.
     let mut unmarked = Removed::default();
     let mut removed = Removed::default();
     if !unmarked.delete(archive, markers("")).await {
@@ -494,7 +511,7 @@ pub(crate) async fn delete_manifests(
         // A marker of retirement has no effect without its manifest, so it is deleted too.
         unmarked.delete(archive, markers(RETIRED)).await;
     }
-    Removed { refused: removed.refused.or(unwritten), ..removed }
+    Removed { refused: removed.refused.or(tombstone_error), ..removed }
 }
 
 /// Marks a timeline as retired, so that a restore selects it only with `--timeline`, and it blocks no empty

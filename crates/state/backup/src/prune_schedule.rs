@@ -34,9 +34,11 @@ pub(crate) enum Next<'a> {
 pub(crate) struct PruneSchedule {
     /// The earliest time for any deletion, by which a competing cluster would have shown itself.
     not_before: Duration,
+    /// When pruning is due next. Like all times here, it counts from the start of the process.
     due: Duration,
     /// See [`PruneSchedule::set_folder_checked`].
     is_folder_checked: bool,
+    /// Whether the next run is a [`Next::Sweep`].
     is_sweep_due: bool,
     /// Whether the last run has failed, wholly or in part.
     has_failed: bool,
@@ -68,29 +70,35 @@ impl PruneSchedule {
 
     /// Records whether the last round has read the folder, confirmed the leadership and checked for other
     /// writers. Pruning waits until it has.
-    pub(crate) fn set_folder_checked(&mut self, knows: bool) {
-        self.is_folder_checked = knows;
+    pub(crate) fn set_folder_checked(&mut self, is_checked: bool) {
+        self.is_folder_checked = is_checked;
     }
 
+    /// Records a new full backup, which may make older ones expire. Pruning is due at once.
     pub(crate) fn full_published(&mut self) {
         self.due = Duration::ZERO;
     }
 
+    /// Makes pruning due if so many writes have failed that the folder may be full, unless pruning has failed
+    /// too.
     pub(crate) fn writes_failed(&mut self, in_a_row: u64) {
         if in_a_row >= MAY_BE_FULL && self.is_folder_checked && !self.has_failed {
             self.due = Duration::ZERO;
         }
     }
 
-    /// Records that the leader has listed all increments. Sweeps are made as often as that.
+    /// Records that the leader has listed all increments. Each such listing makes the next run a sweep.
     pub(crate) fn inventory_taken(&mut self) {
         self.is_sweep_due = true;
     }
 
+    /// Records the result of a round's deletion of the manifests that it has replaced.
     pub(crate) fn manifests_deleted(&mut self, removed: &Removed) {
         self.keeps_manifests = removed.refused.is_some();
     }
 
+    /// Records the result of a [`Next::Probe`]. After a success, a sweep deletes all that earlier runs had to
+    /// leave.
     pub(crate) fn probed(&mut self, is_deleted: bool, now: Duration) {
         match is_deleted {
             true => self.is_sweep_due = true,
@@ -103,6 +111,7 @@ impl PruneSchedule {
         self.has_failed = removed.is_none_or(|removed| removed.refused.is_some());
         self.keeps_manifests = false;
         self.undeleted = removed.and_then(|removed| removed.kept.clone());
+        // A sweep stays due if the folder could not be read. Such a run is retried after `LONGEST_BACKOFF`.
         self.is_sweep_due &= removed.is_none();
         let pause = if self.has_failed { RETRY } else { IDLE };
         self.due = now + removed.map_or(LONGEST_BACKOFF, |_| pause);

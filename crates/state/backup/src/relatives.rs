@@ -66,7 +66,8 @@ impl Relatives {
     /// The time by which the source cluster of `successor` has written again, if it is still running. Until
     /// then, a copy that has just started cannot be distinguished from a true successor.
     pub(crate) fn settled_at(&self, successor: u64) -> i64 {
-        // An idle source cluster writes again when the copy begins its backups.
+        // An idle source cluster writes again when the copy begins its backups, and in any case
+        // `IDLE_HEARTBEAT` seconds after its last state. Its round needs up to `HEARTBEAT` seconds more.
         let began = self.related(successor).map(|one| one.begin.time).max().unwrap_or(0);
         let earlier = self.related(successor).filter(|one| one.cluster != successor);
         earlier
@@ -104,6 +105,7 @@ impl Relatives {
         found
     }
 
+    /// The timelines of all IDs in the family of `cluster`.
     fn related(&self, cluster: u64) -> impl Iterator<Item = &Relative> {
         let family = self.family(cluster);
         self.timelines.iter().filter(move |one| family.contains(&one.cluster))
@@ -144,6 +146,7 @@ impl Relatives {
     /// with `cluster`.
     pub(crate) fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
         let family = self.family(cluster);
+        // An empty store has revision 1, so a timeline with data ends at a higher one.
         let is_candidate = |one: &&Relative| {
             family.contains(&one.cluster)
                 && (one.cluster, one.timeline) != (cluster, found)

@@ -80,6 +80,7 @@ pub async fn rebuild(
         }
         let mut replay = base.open(Budget::Unlimited)?;
         replay.complete(archive, route, progress).await?;
+        // The store was written as a scratch file, without syncs. Make it durable now.
         replay.backend.file().keep().map_err(Error::local)?;
         rows = Some(replay.rows());
         Ok(replay.reached())
@@ -172,6 +173,7 @@ async fn write(
     replay.complete(archive, route, progress).await?;
     let size = replay.backend.size();
     progress("writing", 0, size);
+    // `take` opens a consistent view of the store, which is written in etcd's snapshot format.
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
     taken
         .write_to(BufWriter::new(guard(file, scratch, taken.live_bytes())?))
@@ -293,6 +295,7 @@ impl<'a> LoadedFull<'a> {
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
+        // Outside of a member, the store is not synced after each flush.
         if let Budget::Unlimited | Budget::Search = budget {
             backend.file().make_scratch();
         }
@@ -305,6 +308,7 @@ impl<'a> LoadedFull<'a> {
 
 /// A state machine that is moved forward through increments.
 pub(crate) struct Replay<'a> {
+    /// The thread that is flushing and compacting the store, if there is one.
     writing: Option<WriteBehind>,
     machine: Machine,
     pub(crate) shared: Shared,
@@ -363,6 +367,7 @@ impl<'a> Replay<'a> {
         progress: Progress<'_>,
     ) -> Result<(), Error> {
         self.follow(archive, &route.log, route.target, |entry| entry, progress).await?;
+        // An entry that has passed the requested revision must stay unsealed, so that it is not flushed.
         if self.passed.is_none() {
             self.seal()?;
         }
@@ -414,6 +419,7 @@ impl<'a> Replay<'a> {
         let total = log.iter().map(|part| part.size).sum();
         let mut steps = self.budget.steps();
         self.budget.check_increments(log)?;
+        // The number of increments that the state already includes. They are not downloaded.
         let applied = log.iter().take_while(|part| part.last <= self.applied().index).count();
         let mut increments =
             pin!(archive.read_increments(&log[applied..], self.budget.buffer_bytes() as u64));
@@ -459,6 +465,8 @@ impl<'a> Replay<'a> {
     /// Applies an entry on the way to `target`.
     fn advance(&mut self, entry: &Entry, part: &Part, target: Target) -> Result<Applied, Error> {
         let state = self.applied();
+        // At the requested revision, any entry may be the one too many. So seal the state before it, and keep
+        // its rows.
         let applied = if target == Target::Revision(state.revision) {
             self.seal()?;
             let rows = self.rows();

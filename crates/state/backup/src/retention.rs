@@ -105,6 +105,7 @@ impl Retention {
     /// in time as if there were no extra backups.
     pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
         let groups: Vec<&[Dated]> = backups.chunk_by(|_, next| next.is_extra).collect();
+        // Each group has the time of its regular backup, and the age of its last backup.
         let merged: Vec<Dated> =
             groups.iter().map(|group| Dated { time: group[0].time, ..group[group.len() - 1] }).collect();
         let expired = BTreeSet::from_iter(self.expired(&merged));
@@ -123,9 +124,11 @@ impl Retention {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
             of(at) != of(at + 1)
         };
+        // The number of later days or weeks that have a backup.
         let newer =
             |at: usize, length: i64| (at + 1..times.len()).filter(|newer| is_last(*newer, length)).count();
-        let is_one_of = |at: usize, count: usize, length: i64| {
+        // Whether a rule that keeps `count` daily or weekly backups keeps the backup at position `at`.
+        let is_kept_by_calendar = |at: usize, count: usize, length: i64| {
             let Dated { age, is_counted, .. } = backups[at];
             let is_young = is_counted && ((age / length) as usize) < count.saturating_sub(1);
             is_last(at, length) && (is_young || newer(at, length) < count)
@@ -133,8 +136,8 @@ impl Retention {
         let is_kept = |at: usize| {
             at + self.newest >= times.len()
                 || self.all > 0 && backups[at].age <= self.all
-                || is_one_of(at, self.days, DAY)
-                || is_one_of(at, self.weeks, 7 * DAY)
+                || is_kept_by_calendar(at, self.days, DAY)
+                || is_kept_by_calendar(at, self.weeks, 7 * DAY)
         };
         (0..times.len()).filter(|at| !is_kept(*at)).collect()
     }

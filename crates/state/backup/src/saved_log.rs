@@ -30,6 +30,7 @@ impl SavedLog {
     /// Waits until the bucket responds to any request. A listing returns only after its last page, so this
     /// reads a small object instead, which need not exist.
     pub async fn await_response(archive: &Archive) {
+        // The object by which a member with the ID 0 would register. No member has that ID.
         let _ = archive.objects.get(&members::name(0)).await;
     }
 
@@ -52,6 +53,7 @@ impl SavedLog {
             timeline: timeline.end.name.timeline,
             is_latest: timeline.is_latest,
             end: timeline.last(),
+            // The highest term in the manifests and the tails.
             term: timeline
                 .tail_parts()
                 .map(|part| part.term)
@@ -68,6 +70,7 @@ impl SavedLog {
     /// # Errors
     /// Increments with the next entry are listed, but none can be read.
     pub async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, Error> {
+        // Increments of different leaders may overlap, so try each one that has the next entry.
         let mut found = Ok(None);
         for part in self.parts.iter().rev().filter(|part| (part.first..=part.last).contains(&(after.0 + 1))) {
             found = self.archive.read_increment(part).await.map(|mut increment| {

@@ -127,9 +127,12 @@ pub(crate) async fn settle(
         let catalog = Catalog::of_manifests(archive, &mut cache).await?;
         let now = unix_time().max(catalog.bucket_time());
         let timelines = catalog.timelines();
+        // The selected timeline, if it may belong to a copy.
         let uncertain = choose(&catalog, &timelines, wanted)
             .ok()
             .filter(|timeline| timeline.is_latest && !is_of_earlier_term(timeline, wanted.until));
+        // `displaced_at` is when that timeline's writer replaced a writer that may still run. Such a writer
+        // publishes again within `HEARTBEAT` seconds.
         let left = uncertain
             .and_then(|timeline| timeline.newest().displaced_at)
             .map_or(0, |at| at + HEARTBEAT - now);
@@ -207,6 +210,7 @@ impl<'a> Search<'a> {
             let catalog = Catalog::load(self.archive).await?;
             let timelines = catalog.timelines();
             let timeline = choose(&catalog, &timelines, self.wanted)?;
+            // Refuse a timeline that began empty by accident, unless the request names it explicitly.
             check_choice(&timelines, timeline, self.wanted)?;
             let missing = catalog.defects(timeline);
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
@@ -263,6 +267,7 @@ impl<'a> Search<'a> {
     ) -> Result<RestorePoint, Error> {
         let until = self.wanted.until;
         let refuse = |why: Option<String>| not_covered(catalog, timelines, (timeline, defects), until, why);
+        // The requested state, if it is known without reading a route. For a revision or an entry, it is not.
         let known = match until {
             Until::Newest if is_planted(Fault::HighestCounterWins) => timeline
                 .entries
@@ -271,6 +276,7 @@ impl<'a> Search<'a> {
                 .map(|entry| entry.manifest.end()),
             Until::Newest => {
                 let is_relevant = |of: Id| self.wanted.timeline.is_none() || of == timeline.end.name.timeline;
+                // A broken manifest that no readable one follows may have a newer state.
                 if catalog.broken_heads().any(|(name, _)| is_relevant(name.timeline)) {
                     return Err(refuse(None));
                 }
@@ -331,6 +337,8 @@ impl<'a> Search<'a> {
         let before = earlier.last().map_or(route.full.moment(), Part::end);
         let noted = self.archive.read_increment(last).await?.moments;
         let states = || [before].into_iter().chain(noted.iter().copied()).chain([last.end()]);
+        // Prefer the last sample that has the target's index or revision, and otherwise the first sample
+        // after the target.
         let own = states()
             .filter(|state| route.target.matches(*state))
             .max_by_key(|state| (state.index, -state.time));
@@ -361,6 +369,7 @@ pub(crate) fn lacking_keys(archive: &Archive, timeline: &Timeline) -> impl Itera
 /// revision.
 fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &Defects) -> Option<String> {
     let end = route.end();
+    // Nothing is hidden if the route leads beyond the revision, or the next entry is known to have raised it.
     if route.target != Target::Revision(end.revision) || timeline.is_raised_after(end) {
         return None;
     }

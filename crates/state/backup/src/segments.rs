@@ -1,8 +1,8 @@
 //! Keeps a round from rewriting the list of all increments since the full backup.
 //!
-//! A manifest with [`length`] increments is *sealed*. The next manifests are *segments*: each begins with the
-//! last increment of the sealed one, and omits the earlier increments. Increments have unique names, so a
-//! reader can join a segment to any manifest that lists the segment's first increment.
+//! A manifest with [`sealing_length`] increments is *sealed*. The next manifests are *segments*: each begins
+//! with the last increment of the sealed one, and omits the earlier increments. Increments have unique names,
+//! so a reader can join a segment to any manifest that lists the segment's first increment.
 //!
 //! The field `FULL` of the file name distinguishes these cases. For a full backup at index 100 and the
 //! increments `a` to `f`:
@@ -17,13 +17,15 @@
 //! next full backup, and when it stops. The whole manifest replaces the segments, so only the newest backup
 //! has any.
 //!
-//! A sealed manifest never has the index of the full backup in its name: see `legacy`.
+//! The name of a sealed manifest never has the index of the full backup, because a leader of release 0.4 or
+//! earlier may delete the manifest with that name.
 
 use std::sync::Arc;
 
 use crate::catalog::CatalogEntry;
 use crate::manifest::{Manifest, Part};
 
+/// The number of increments that seals a manifest, unless a test overrides it.
 const LENGTH: usize = 24;
 
 #[cfg(test)]
@@ -32,7 +34,7 @@ thread_local! {
 }
 
 /// The number of increments that seals a manifest.
-fn length() -> usize {
+fn sealing_length() -> usize {
     #[cfg(test)]
     return TEST_LENGTH.get();
     #[cfg(not(test))]
@@ -83,7 +85,7 @@ impl Manifest {
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
-        self.log.len() >= length()
+        self.log.len() >= sealing_length()
     }
 
     pub(crate) fn base(&self) -> Base {
@@ -135,6 +137,7 @@ pub(crate) fn join(entries: &mut [CatalogEntry]) {
         if last.manifest.is_whole() || entries.iter().any(is_later) {
             continue;
         }
+        // Finds a manifest that lists the first of `parts`, and returns its increments before that one.
         let before = |parts: &&[Part]| {
             entries.iter().find_map(|CatalogEntry { manifest, .. }| {
                 let shared =

@@ -61,6 +61,7 @@ pub(crate) struct Session {
     parent: Option<Parent>,
     unrestored: BTreeSet<Id>,
     after: BTreeMap<Id, u64>,
+    /// The sequence number of this writer's last manifest.
     sequence: u64,
     displaced_at: Option<i64>,
     /// See [`Manifest::uptime`]. It was last updated at `counted_at`.
@@ -107,6 +108,8 @@ impl Session {
         is_forced: bool,
     ) -> Result<Session, Error> {
         let timelines = catalog.timelines();
+        // `own` is the furthest timeline whose last entry this member's log has. `may_be_own` is a latest
+        // timeline that cannot be compared, because the log no longer reaches back to its end.
         let (mut own, mut may_be_own): (Option<&Timeline>, Option<&Timeline>) = (None, None);
         for timeline in &timelines {
             match continues(source, timeline.newest()).await? {
@@ -128,6 +131,8 @@ impl Session {
             timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
         let before = own.or(may_be_own);
+        // Unless the previous writer has recorded its stop, it may still run, and then writes within
+        // `HEARTBEAT` seconds.
         let settle_seconds =
             if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
         let is_continued = |one: &&Timeline| own.map_or(one.is_latest, |own| own.id == one.id);
@@ -169,6 +174,7 @@ impl Session {
             responded: None,
             is_closed: false,
         };
+        // Continue the timeline. A forced start always begins a new one.
         if let Some(own) = own.filter(|_| !is_forced) {
             let CatalogEntry { name, manifest } = &own.end;
             (session.timeline, session.history, session.parent) =
@@ -185,6 +191,7 @@ impl Session {
             session.competitors = others.map(|other| other.end.name.writer).collect();
             return Ok(session);
         }
+        // Begin a new timeline, which comes after all existing manifests.
         catalog.names.iter().for_each(|name| session.follow_name(name));
         // After a gap, the log may pass through an earlier timeline than the one that it continues.
         if own.is_some() || may_be_own.is_none() {
@@ -202,6 +209,7 @@ impl Session {
             session.record_gap_after(source, timeline);
         }
         let location = source.cluster().get().backups.location.clone();
+        // The location was emptied, so all revisions before the next full backup are a gap.
         if timelines.is_empty() && location.is_some_and(|location| location.follows_loss) {
             session.lost_after = Some(0);
         }
@@ -241,6 +249,7 @@ impl Session {
         // A failover from `earlier` raises the revision by billions. The skipped revisions never existed, so
         // they are not recorded as a gap.
         if parent.is_none_or(|parent| Some(parent.timeline) != self.predecessor) {
+            // The new timeline's uptime begins at zero, so the inherited gaps get a negative one.
             let elapsed = Uptime::of(earlier).total();
             let inherited = earlier.newest().gaps.iter();
             self.gaps = inherited.map(|gap| Gap { uptime: gap.uptime - elapsed, ..*gap }).collect();
@@ -265,6 +274,7 @@ impl Session {
         self.uptime += (now - std::mem::replace(&mut self.counted_at, now)).min(2 * LONGEST_BACKOFF);
     }
 
+    /// Records that the manifest `name`, and the earlier ones of its writer, precede this writer's.
     fn follow_name(&mut self, name: &ManifestName) {
         let upto = self.after.entry(name.writer).or_default();
         *upto = name.sequence.max(*upto);
@@ -416,6 +426,7 @@ impl Session {
         self.adopt(manifest);
     }
 
+    /// Makes `manifest` the one that increments are added to.
     fn adopt(&mut self, manifest: Manifest) {
         self.earlier_keys =
             manifest.objects().map(|(_, stored)| stored.map(|stored| stored.key.clone())).collect();
@@ -437,6 +448,7 @@ impl Session {
         }
         let end = manifest.end().index;
         let spans = source.moments().spans(end, end);
+        // Replace the earlier versions of the spans that have grown since.
         manifest.spans.retain(|known| spans.iter().all(|span| span.from != known.from));
         manifest.spans.extend(spans);
         manifest.member = format!("{:x}", source.id());
@@ -461,8 +473,10 @@ impl Session {
             self.published_whole = Some(format!("{MANIFESTS}/{file}"));
         }
         self.published = Some(file);
+        // Ten seconds early, so that the round that is nearest to `IDLE_HEARTBEAT` publishes.
         self.idle_until = source.elapsed() + Duration::from_secs((IDLE_HEARTBEAT - 10).unsigned_abs());
         self.last_writer = Some(self.writer);
+        // The segment is full, so the next one begins with its last increment.
         if segment.is_sealed() {
             self.omitted = manifest.log.len() - 1;
         }
@@ -473,6 +487,8 @@ impl Session {
     /// last update, so each manifest stays for one interval, and readers that have listed it can still read
     /// it.
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a ManifestName> {
+        // A replacement is in the same group, or in the group that a manifest of the same full backup moves
+        // to once it is *sealed*, that is, long enough for segments to continue it.
         let is_replaced = |name: &&ManifestName| {
             let full = catalog.entry(catalog.group_of(name)).map(|entry| &entry.manifest.full);
             let sealed = Base::Sealed { full: full.map_or(name.full, |full| full.index) };

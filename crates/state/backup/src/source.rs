@@ -169,6 +169,7 @@ pub(crate) async fn read_log(
     bytes: usize,
 ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
     let needed = after + 1;
+    // Wait for up to five seconds.
     for _ in 0..100 {
         match source.read_log(Index(after), Index(upto), bytes).await? {
             Some((_, entries)) if entries.is_empty() => {
@@ -193,7 +194,8 @@ pub(crate) fn is_request(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
-/// Identifies the log up to an applied entry; none if the log no longer has what that needs.
+/// Identifies the log up to an applied entry. Returns `None` if no request is found among the last
+/// [`LOOK_BACK`] entries that a log still has.
 ///
 /// Index and term identify an entry only within one timeline: every new cluster has an empty entry 2 of
 /// term 2. Requests carry a random id, though. So this hashes the entries from the last request on, and equal
@@ -216,6 +218,8 @@ pub(crate) async fn continues(source: &impl Source, manifest: &Manifest) -> Resu
     let own = source.moments().newest(0);
     // No entry raises the revision by more than one.
     let most = end.revision.saturating_add_unsigned(own.index.saturating_sub(end.index));
+    // The log cannot continue the manifest if it is shorter, or if its revision cannot follow from the
+    // manifest's.
     if own.index < end.index || !(end.revision..=most).contains(&own.revision) {
         return Ok(Some(false));
     }

@@ -55,6 +55,7 @@ impl SourceCluster {
 
 /// Keeps [`Control::source_clusters`] current. Never returns.
 pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &Control) {
+    // Only a cluster that was restored from backups has a parent timeline.
     let Some(parent) = source.beginning().parent else { return std::future::pending().await };
     let mut ancestors = None;
     loop {
@@ -71,11 +72,12 @@ pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &C
         let mut running = Vec::new();
         for ancestor in ancestors.iter_mut().flatten() {
             let _ = ancestor.poll(source.elapsed()).await;
+            // Report an ancestor that has written recently, and has not recorded its stop.
             running.extend(
                 ancestor
                     .written_at
                     .filter(|at| source.elapsed() < *at + MAX_SILENCE)
-                    .and(ancestor.open.clone()),
+                    .and(ancestor.unstopped.clone()),
             );
         }
         let known = std::mem::replace(&mut control.state.lock().source_clusters, running.clone());
@@ -103,7 +105,7 @@ struct Ancestor {
     written_at: Option<Duration>,
     /// The cluster to report while it writes. `None` if its last leader has recorded its stop, or an operator
     /// has retired its timeline.
-    open: Option<SourceCluster>,
+    unstopped: Option<SourceCluster>,
 }
 
 impl Ancestor {
@@ -121,11 +123,11 @@ impl Ancestor {
                 markers,
                 signs_of_life,
                 written_at: None,
-                open: None,
+                unstopped: None,
             };
             ancestor.update(&catalog);
             // Request a manifest now, since an idle cluster would publish its next one only after minutes.
-            if ancestor.open.is_some() {
+            if ancestor.unstopped.is_some() {
                 ancestor.archive.request_recheck(&catalog.request_suffix()).await;
             }
             ancestors.push(ancestor);
@@ -152,10 +154,12 @@ impl Ancestor {
     fn update(&mut self, catalog: &Catalog) {
         self.markers = catalog.markers.keys().cloned().collect();
         self.signs_of_life = catalog.signs_of_life().into_iter().map(str::to_owned).collect();
-        let open =
+        // A timeline may still be written if its leader has not recorded a stop, or if a later timeline has
+        // begun after it.
+        let unstopped =
             catalog.latest().filter(|one| !one.newest().closed || catalog.successor(one).is_some()).last();
         let cluster = self.archive.cluster;
-        self.open = open.map(|one| SourceCluster {
+        self.unstopped = unstopped.map(|one| SourceCluster {
             cluster,
             timeline: one.id,
             members: one.newest().members.clone(),

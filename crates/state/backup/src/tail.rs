@@ -85,6 +85,7 @@ impl Tail {
         };
         let manifest = timeline.furthest();
         let own = &timeline.end;
+        // The tail's term at the index of the manifest's last entry.
         let term =
             self.terms.iter().rfind(|(first, _)| *first <= manifest.end().index).map(|(_, term)| *term);
         note.timeline == own.name.timeline
@@ -114,6 +115,7 @@ pub(crate) async fn save(
     candidates.sort_by_key(|name| Reverse((name.history, name.last)));
     for name in candidates {
         let manifest = match archive.read_manifest(&name.path()).await {
+            // The manifest is damaged or missing.
             Err(error) if error.object().is_some() => continue,
             manifest => manifest?,
         };
@@ -153,6 +155,8 @@ async fn has_own_entries(
         return Ok(manifest.end().revision >= applied.revision);
     }
     let mut index = applied.index;
+    // If `applied` lies inside an increment, the manifest has no fingerprint for it. Compare the entries
+    // backwards until a request matches, or else compare the fingerprints before that increment.
     if let Some(part) = manifest.log.iter().find(|part| (part.first..part.last).contains(&index)) {
         let increment = match archive.read_increment(part).await {
             Err(error) if error.object().is_some() => return Ok(false),
@@ -173,6 +177,7 @@ async fn has_own_entries(
     Ok(fingerprint(source, index).await?.is_some_and(|own| listed.is_some_and(|(_, entry)| own == *entry)))
 }
 
+/// Uploads the entries after `manifest` up to `applied` as increments, and then the tail's note.
 async fn write(
     source: &impl Source,
     archive: &Archive,
@@ -196,6 +201,7 @@ async fn write(
     let time = current.map(|span| span.until).chain(noted).fold(base.time, i64::max);
     while manifest.end().index < applied.index {
         let after = manifest.end().index;
+        // Determine the extent and the size of the next increment.
         let outline = outline(source, &manifest, Moment { time, ..applied }, INCREMENT as u64).await?;
         let outline = outline.ok_or_else(|| {
             Error::Local(format!(

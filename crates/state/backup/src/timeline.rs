@@ -94,6 +94,7 @@ impl Timeline {
         mut entries: Vec<CatalogEntry>,
         is_latest: bool,
     ) -> Timeline {
+        // Sort by full backup, and the longest manifest of each full backup last, as `manifests` expects.
         entries.sort_by_key(|entry| {
             let Manifest { full, log, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name, log.len())
@@ -158,6 +159,7 @@ impl Timeline {
         parts
     }
 
+    /// The usable full backups, the oldest first.
     pub(crate) fn fulls<'a>(&'a self, defects: &'a Defects) -> impl DoubleEndedIterator<Item = &'a Full> {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
@@ -204,6 +206,7 @@ impl Timeline {
         let parts = self.parts(defects);
         let mut ranges: Vec<(Moment, Moment)> = Vec::new();
         for full in self.fulls(defects) {
+            // A full backup that lies within the previous range begins no new one.
             if ranges.last().is_none_or(|(_, end)| end.index < full.index) {
                 let end = following(&parts, full.index).last().map_or(full.moment(), Part::end);
                 // Prefer a manifest's end, which records until when the last state stayed current.

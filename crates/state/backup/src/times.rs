@@ -35,8 +35,11 @@ pub(crate) async fn state_at(
     let parts = timeline.parts(defects);
     let mut spans: Vec<Span> =
         timeline.entries.iter().flat_map(|entry| &entry.manifest.spans).copied().collect();
+    // `RESOLUTION` is the precision of the recorded times, in seconds.
     let is_near = |(from, until): (i64, i64)| from - RESOLUTION <= time && time <= until + RESOLUTION;
     for part in &parts {
+        // Only the increments near `time` are downloaded. `stored` is absent in those of the first release,
+        // whose spans must be derived.
         match part.stored {
             Some(_) if part.times.is_some_and(is_near) => {
                 spans.extend(archive.read_increment(part).await?.spans)
@@ -145,6 +148,8 @@ fn choose(
             )),
         };
     }
+    // No observed span contains `time`. In the short hole that a change of leader leaves between two spans,
+    // the earlier state is used. Otherwise an inferred span is used, if it agrees with the observed times.
     let before = observed().filter(|span| span.until < time).max_by_key(|span| (span.until, span.index));
     let is_leader_change = |before: &&Span| {
         observed().any(|next| {

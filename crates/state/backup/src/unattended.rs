@@ -66,6 +66,7 @@ impl Store {
         check_silent(&seen, machine).await?;
         self.check_stopped(&seen, machine).await?;
         let choice = self.last_published(&seen).await?;
+        // There is nothing to restore. Before an empty cluster begins, check property 1.
         if choice.is_none() && !is_planted(Fault::TrustsEmptyFolder) {
             self.root.put(WRITE_TEST, WRITE_TEST.into()).await.map_err(|error| {
                 Error::Local(format!(
@@ -154,6 +155,8 @@ impl Store {
         Ok(all)
     }
 
+    /// Selects the cluster, the timeline and the last entry that was published. Returns `None` if there is
+    /// nothing to restore.
     async fn last_published(&self, all: &[(Archive, Catalog)]) -> Result<Option<Choice>, Error> {
         let mut published = Vec::new();
         let relatives = Relatives::of(all);
@@ -162,12 +165,15 @@ impl Store {
                 published.push(archive.clone());
             }
         }
+        // There is nothing to restore if each cluster has no manifest, or only timelines that an operator has
+        // retired.
         if all.iter().all(|(_, catalog)| catalog.names.is_empty() || catalog.is_given_up()) {
             return Ok(None);
         }
-        let archive = self.among(published, &relatives, Until::Newest.into()).await?;
+        let archive = self.select_archive(published, &relatives, Until::Newest.into()).await?;
         let (_, catalog) =
             all.iter().find(|(one, _)| one.cluster == archive.cluster).expect("it is one of these");
+        // A broken manifest that no readable one follows may have the newest state.
         if let Some((_, why)) = catalog.broken_heads().next() {
             // The error of `find` is preferred, since it lists what can still be restored.
             find(&archive, Until::Newest.into()).await?;
@@ -176,6 +182,7 @@ impl Store {
         let timelines = catalog.timelines();
         let timeline = choose(catalog, &timelines, Until::Newest.into())?;
         check_choice(&timelines, timeline, Until::Newest.into())?;
+        // Revision 1 is an empty store. Do not restore it if a related timeline has data.
         if timeline.last().revision <= 1
             && let Some(other) = relatives.alternative(archive.cluster, timeline.id)
         {
@@ -186,6 +193,8 @@ impl Store {
                 described(other.end)
             )));
         }
+        // Request the last published entry. A request for the newest state would wait for the manifest of any
+        // unlisted increment.
         let until = if is_planted(Fault::AwaitsDeadLeader) {
             Until::Newest
         } else {
@@ -212,8 +221,11 @@ impl Store {
                 "checking for up to {seconds} s that the cluster which wrote the backups has stopped"
             ))
         };
-        let open = all.iter().filter(|one| !is_replaced(one, &relatives) || one.1.idle_manifest_in() >= 0);
-        let checks = open.map(async |(archive, before)| {
+        // `idle_manifest_in` is the seconds until an idle leader's next manifest is overdue. While it is not
+        // negative, the cluster may still run.
+        let possibly_running =
+            all.iter().filter(|one| !is_replaced(one, &relatives) || one.1.idle_manifest_in() >= 0);
+        let checks = possibly_running.map(async |(archive, before)| {
             let now = liveness::await_sign(archive, before, explain).await?;
             check_unwritten(archive, before, now.as_ref().unwrap_or(before), machine).await
         });
@@ -248,6 +260,7 @@ impl Store {
 /// nor the note that a first timeline has begun: pruning removes that note only after the first manifest, so
 /// the manifests must have been lost.
 async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Error> {
+    // The note of a first timeline has an empty name in place of the manifest that it follows.
     let is_beginning = catalog.markers.keys().any(|file| matches!(parse_beginning(file), Some((_, ""))));
     let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
     if catalog.names.is_empty() && !is_beginning && (has(FULLS).await? || has(LOGS).await?) {
@@ -274,8 +287,10 @@ async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -
         all.iter().filter(|one| !is_replaced(one, &relatives) && !is_planted(Fault::TrustsSilentWriter))
     {
         let is_beginning = catalog.awaits_first_backup();
-        let counts = |file: &str| is_beginning || catalog.written.contains_key(file);
-        let named = liveness::members(archive, catalog, counts).await?;
+        // The members in leaders' response notes count only while the newest timeline has no manifest that
+        // names them.
+        let is_considered = |file: &str| is_beginning || catalog.written.contains_key(file);
+        let named = liveness::members(archive, catalog, is_considered).await?;
         let urls = BTreeSet::from_iter(named.iter().flat_map(|member| &member.peer_urls));
         for (url, found) in urls.iter().zip(join_all(urls.iter().map(|url| machine.cluster_at(url))).await) {
             if let Some((_, members)) = found.filter(|(id, _)| *id == archive.cluster) {

@@ -51,6 +51,8 @@ pub async fn verify(
     let mut restored = BTreeSet::new();
     verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
     for timeline in &timelines {
+        // An increment without a manifest is a problem only if the manifest does not arrive, for which `find`
+        // waits.
         if catalog.unlisted(timeline).is_some() {
             match find(archive, Wanted { timeline: Some(timeline.id), until: Until::Newest }).await {
                 Ok(_) => {}
@@ -60,9 +62,12 @@ pub async fn verify(
         }
         let manifests: Vec<&Manifest> = timeline.manifests().collect();
         let from = if all { 0 } else { manifests.len().saturating_sub(2) };
+        // The hash that the previous backup and its increments have given for the next full backup.
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {
             restored.insert(&manifest.full.name);
+            // The manifest is still a segment, so the manifest with its earlier increments is lost, or was
+            // just pruned.
             if !manifest.is_whole() {
                 if !was_pruned(archive, Some(&manifest.full.name)).await? {
                     verified.problems.push(manifest.loss());
@@ -77,6 +82,8 @@ pub async fn verify(
             {
                 Ok(hash) => {
                     expected = hash;
+                    // All objects were read without an error, so remove any notes that report them as
+                    // damaged.
                     let notes = manifest.objects().map(|(name, _)| damage_note(name));
                     for note in notes.filter(|note| catalog.markers.contains_key(note)) {
                         // The caller may have no permission to delete.

@@ -165,7 +165,9 @@ struct TermState {
     cache: Cache,
     /// The ranges that could be restored at the last audit, extended by what was published since.
     ranges: Vec<(Moment, Moment)>,
+    /// The failures of rounds.
     rounds: Failures,
+    /// The failures of full backups.
     fulls: Failures,
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
@@ -209,12 +211,14 @@ impl<S: Source> Writer<'_, S> {
                 continue;
             }
             let is_requested = !self.control.state.lock().fulls.is_empty();
+            // Before a requested full backup, check that the location is still the recorded one.
             if is_requested && self.term_state.may_write && self.locate().await.is_err() {
                 // The next round reports the cause to the caller.
                 self.term_state.may_write = false;
             }
             self.round_if_due().await;
             if let Some(urgency) = self.full_due() {
+                // Keep the WAL from dropping the entries after the backup while it is uploaded.
                 let applied = self.source.moments().newest(0).index;
                 self.control.state.lock().full_after = Some(applied.saturating_sub(1));
                 self.full_backup(urgency).await;
@@ -224,6 +228,7 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
+    /// Waits until the next round is due, a request arrives, or the log or the leadership changes.
     async fn wait(&self) {
         let due = self.term_state.round_due.0.max(self.term_state.rounds.retry_at);
         let limit = match self.source.leading_term() {
@@ -283,6 +288,7 @@ impl<S: Source> Writer<'_, S> {
     async fn round(&mut self) -> Result<(), Error> {
         let began = self.source.elapsed();
         let logged = self.source.logged();
+        // Only the flush requests that have arrived before the round are satisfied by it.
         let waiting = self.control.state.lock().flushes.len();
         self.control.state.lock().progressed_at = Some(Instant::now());
         self.term_state.session.iter_mut().for_each(|session| session.count_uptime(began));
@@ -351,6 +357,8 @@ impl<S: Source> Writer<'_, S> {
         if let Some(catalog) = &catalog {
             self.begin_session(catalog).await?;
         }
+        // Check the key and the retention. The error is returned only after the scan, which shows readers
+        // that the cluster runs.
         let protected = self.apply_protection().await;
         if let Some(catalog) = &mut catalog {
             self.scan(catalog).await?;
@@ -362,6 +370,7 @@ impl<S: Source> Writer<'_, S> {
             return Ok(());
         };
         let is_first = session.published.is_none();
+        // In these cases, publish a whole manifest instead of a segment.
         if catalog.is_some() || is_flush || session.uploaded.is_some() {
             session.omitted = 0;
         } else if session.is_idle(source, &self.control.status()) {
@@ -374,6 +383,7 @@ impl<S: Source> Writer<'_, S> {
             self.publish().await?;
         }
         if let Some(session) = self.term_state.session.as_mut().filter(|session| session.uploaded.is_some()) {
+            // The old manifest now reaches the uploaded full backup, so begin that backup's manifest.
             session.switch(archive.cluster);
             self.write_increments().await?;
         }
@@ -510,6 +520,8 @@ impl<S: Source> Writer<'_, S> {
                 .await;
         }
         if let Some(published) = published? {
+            // Drop the previous manifest from the cache if the new one is in the same group, and so replaces
+            // it.
             if let Some(before) = before
                 && self
                     .term_state
@@ -530,10 +542,14 @@ impl<S: Source> Writer<'_, S> {
                     self.term_state.checks.range_starts.push(published.full.name.clone());
                 }
             }
+            // Report the manifest as restorable only if this member has the keys of all objects that it has
+            // adopted from earlier leaders.
             let is_usable = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
             let is_readable = session.earlier_keys.iter().all(|key| key.as_ref().is_some_and(is_usable))
                 || is_planted(Fault::KeepsChainAfterKeyChange);
             let reported = &mut self.control.state.lock().published;
+            // Append a segment to the reported manifest. If the two do not overlap, report the session's
+            // whole manifest.
             if !reported.as_mut().is_some_and(|reported| Arc::make_mut(reported).continue_with(&published)) {
                 *reported = session.manifest.as_ref().filter(|_| is_readable).cloned().map(Arc::new);
             }
@@ -559,6 +575,7 @@ impl<S: Source> Writer<'_, S> {
             .checks
             .audit(self.archive, catalog, (own.as_ref(), first), self.source.elapsed())
             .await?;
+        // This audit has listed all increments.
         if catalog.listed_from == 0 {
             self.term_state.pruning.inventory_taken();
         }
@@ -584,6 +601,7 @@ impl<S: Source> Writer<'_, S> {
             let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
             found.map(|name| format!("{name} is damaged")).or_else(|| catalog.known_defect(object))
         });
+        // The session's manifest lacks its first increments if an earlier segment was lost.
         let loss = session.manifest.as_ref().filter(|manifest| !manifest.is_whole()).map(Manifest::loss);
         if let Some(defect) = defect.or(loss) {
             tracing::error!(
@@ -695,6 +713,7 @@ impl<S: Source> Writer<'_, S> {
     /// Uploads a full backup, with rounds in between. Returns `None` if the job has to wait: see `attempts`.
     async fn upload_full(&mut self, urgency: Urgency) -> Result<Option<Full>, Error> {
         let Writer { source, archive, attempts, .. } = *self;
+        // The cluster's record is committed again before a full backup, for members that have missed it.
         let record = self.record_to_repeat();
         let term = self.term_state.term.unwrap_or_default();
         let is_extra = match urgency {
@@ -784,6 +803,7 @@ impl<S: Source> Writer<'_, S> {
             self.term_state.checks.audit_due = Duration::ZERO;
             self.term_state.round_due.0 = Duration::ZERO;
         }
+        // Space was freed, so retry failed writes at once.
         if pruned.as_ref().is_ok_and(|removed| !removed.names.is_empty()) {
             self.term_state.rounds.retry_at = Duration::ZERO;
             self.term_state.fulls.retry_at = Duration::ZERO;

@@ -40,6 +40,8 @@ const KEY_BYTES: usize = 4 << 10;
 pub struct Filter {
     range: KeyRange,
     deletions_only: bool,
+    /// The Kubernetes namespace, kinds and excluded prefixes to select. Its `root` is the API server's
+    /// `--etcd-prefix`.
     selection: Selection,
 }
 
@@ -111,6 +113,8 @@ pub fn page(
         };
         let mut summaries: Vec<Summary> = Vec::new();
         read += WINDOW as usize * MIN_COST;
+        // The revisions of the window with at least one change that passes the filter. Version 0 is a
+        // deletion.
         let mut passed = BTreeSet::new();
         if is_filtered {
             store.visit_changes(window.clone(), &mut |change| {
@@ -119,6 +123,7 @@ pub fn page(
                 }
             })?;
         }
+        // Stays true if the window has no change at all, as among revisions that a restore has skipped.
         let mut is_gap = true;
         store.visit_changes(window, &mut |change| {
             is_gap = false;
@@ -164,6 +169,7 @@ fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Resul
             has_change = true;
             true
         })?;
+        // The read is limited to little memory. If it stops before `to`, it has met rows, so there is no gap.
         if has_change || history.next <= to {
             at_most = length - 1;
         } else {
@@ -176,7 +182,9 @@ fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Resul
 /// An entry that is being built from its changes. Its `prefix` is the common prefix of all keys so far.
 struct Summary {
     entry: LogEntry,
+    /// The checksum of the changes so far.
     plan: PlanSum,
+    /// The total length of the keys that the entry lists.
     key_bytes: usize,
 }
 
@@ -195,8 +203,12 @@ impl Summary {
             1 => entry.created += 1,
             _ => entry.changed += 1,
         }
-        let old = (change.version != 1 && !self.plan.is_large()).then(|| previous(store, change)).flatten();
+        // The replaced value is read for the checksum, except for a new key, or if the revision is so large
+        // that its checksum omits old values.
+        let old =
+            (change.version != 1 && !self.plan.is_large()).then(|| replaced_version(store, change)).flatten();
         let value = old.as_ref().map_or(change.value, |old| &old.value);
+        // Whether the key is a Kubernetes Lease object, which counts as a lock.
         let is_lease = Path::find(ROOT.as_bytes(), change.key, value).is_some_and(|path| path.is_lease());
         entry.only_locks = entry.only_locks && (is_lease || is_lock(change.key, lease_of(store, change)));
         let common = entry.prefix.iter().zip(change.key).take_while(|(one, other)| one == other).count();
@@ -205,6 +217,7 @@ impl Summary {
             self.key_bytes += change.key.len();
             entry.keys.push(LogKey { key: Bytes::copy_from_slice(change.key), version: change.version });
         }
+        // The key's value and revision after the change; `None` for a deletion.
         let seen = (change.version > 0).then_some((change.value, change.revision));
         self.plan.add(change.key, seen, old.as_ref().map(|old| (&old.value[..], old.mod_revision)));
         old.map_or(0, |old| old.value.len() + MIN_COST)
@@ -226,7 +239,7 @@ impl Summary {
 
 /// The version that a change replaced. None if it cannot be read, as after a compaction; an undo cannot read
 /// it either then.
-fn previous(store: &Store, change: Change<'_>) -> Option<KeyValue> {
+fn replaced_version(store: &Store, change: Change<'_>) -> Option<KeyValue> {
     let key = KeyRange::Key(Bytes::copy_from_slice(change.key));
     let found = store.range(&RangeQuery { revision: change.revision - 1, ..RangeQuery::new(key) }).ok()?;
     found.records.first().map(|record| record.decode())

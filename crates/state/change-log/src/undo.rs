@@ -2,6 +2,9 @@
 //!
 //! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no
 //! [`Extent`] prints `--to` alone, which would reverse every later change.
+//!
+//! `--to` names the revision whose state is restored, and `--seen` the last revision that is undone. `word`
+//! quotes bytes as one shell argument.
 
 use api::cairnpb::LogEntry;
 use api::tenants::is_compaction_counter;
@@ -112,6 +115,7 @@ impl Command {
             Keys::Container(Container { root, is_namespace, name }) => {
                 let flag = if *is_namespace { "namespace" } else { "crd" };
                 flags.insert(0, format!("--{flag} {}", word(name.as_bytes())));
+                // The default `--etcd-prefix` need not be given.
                 (root != ROOT.as_bytes()).then(|| argument(root))
             }
         };

@@ -29,6 +29,8 @@ impl Backlog {
         }
         self.oldest = [self.ticks.front().map(|&(time, _)| time), self.oldest[0]];
         let is_full = self.ticks.len() >= MAX_TICKS;
+        // A tick is recorded only if it has new unapplied entries. If the list is full, it is merged into the
+        // last.
         match self.ticks.back_mut() {
             Some((_, index)) if is_full || *index == committed => *index = committed,
             _ if committed > applied => self.ticks.push_back((now, committed)),

@@ -13,6 +13,7 @@ use crate::lessor::Lessor;
 #[derive(Debug)]
 pub struct KeyList {
     lease: LeaseId,
+    /// Identifies this list in [`Changes`].
     number: u64,
     keys: Vec<Box<[u8]>>,
 }
@@ -23,6 +24,7 @@ type Changed = BTreeSet<Box<[u8]>>;
 /// For each list in progress, by its number: its lease, and the keys that have changed since it began.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
+    /// The number of the list that was begun last.
     last: u64,
     lists: BTreeMap<u64, (LeaseId, Changed)>,
 }

@@ -89,7 +89,7 @@ pub(crate) struct Lease {
     pub(crate) clearings_sent: u32,
     /// Whether the checkpoint queue holds a slot for this lease.
     pub(crate) checkpoint_queued: bool,
-    /// When the next checkpoint is due. `pace` is the interval that led there, from the last renewal,
+    /// When the next checkpoint is due. `pace` is the interval between that time and the last renewal,
     /// checkpoint or promotion.
     pub(crate) next_checkpoint: Duration,
     pub(crate) pace: Duration,

@@ -5,6 +5,9 @@
 //!   the last renewal;
 //! - a primary has exactly one valid slot per lease in its expiry queue, never later than its expiry;
 //! - a key is attached to at most one lease, provided that the caller uses [`Lessor::move_key`].
+//!
+//! A lease's `span()` is the time that a new primary gives it: that of its last checkpoint, or else its
+//! `full_span()`, the granted time to live. A *pace* is the interval until a lease's next checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -129,7 +132,10 @@ impl IntoIterator for Keys {
 /// The state that only a primary has.
 #[derive(Debug)]
 struct Primary {
+    /// Counts only the time in which the process was running.
     clock: Clock,
+    /// The committed entries that are not applied yet. Its *horizon* is the time up to which deadlines count
+    /// as passed: it lags while a renewal may be waiting for such an entry.
     backlog: Backlog,
     expiries: Schedule,
     checkpoints: Schedule,
@@ -150,6 +156,8 @@ pub struct Lessor {
     /// The leases, ordered by ID so that they can be read in pages.
     leases: BTreeMap<LeaseId, Lease>,
     primary: Option<Primary>,
+    /// The number of leases ever inserted. A lease's number tells its slots from those of an earlier lease
+    /// with the same ID.
     generations: u64,
     /// The number of times this member became the primary, which is also the current [`PrimaryTerm`].
     primary_terms: u64,
@@ -327,6 +335,7 @@ impl Lessor {
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);
             slots.push(Slot { at: lease.deadline, id, generation: lease.generation });
             // The first checkpoint comes soon, so that a lease expires even if leaders change often.
+            // `turn` is the delay of this lease's group of early checkpoints.
             let turn = EARLY_PACE.saturating_mul(u32::try_from(rank / EARLY_LEASES).unwrap_or(u32::MAX));
             let pace = (lease.full_span() / FIRST_CHECKPOINT).max(turn.min(lease.span() / 2));
             queue_checkpoint(&self.config, &mut primary, id, lease, now, pace);

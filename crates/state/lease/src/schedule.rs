@@ -11,6 +11,7 @@ use crate::lease::LeaseId;
 pub(crate) struct Slot {
     pub(crate) at: Duration,
     pub(crate) id: LeaseId,
+    /// Distinguishes the lease from an earlier one with the same ID, whose slots are stale.
     pub(crate) generation: u64,
 }
 

@@ -20,6 +20,7 @@ struct Place {
 }
 
 impl Place {
+    /// Advances past `count` leases, into later seconds as these fill up.
     fn skip(&mut self, count: usize, max_per_second: usize) {
         let taken = self.taken.saturating_add(count);
         let seconds = u64::try_from(taken / max_per_second).unwrap_or(u64::MAX);

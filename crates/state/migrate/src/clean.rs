@@ -24,6 +24,7 @@ const BEGINNING: u64 = 128 << 10;
 /// # Errors
 /// There are old files, and they may hold the last readable database.
 pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
+    // Completes an interrupted conversion first.
     dirs.recover()?;
     let kept = dirs.converted()?;
     let Some(first) = kept.first() else { return Ok(kept) };

@@ -27,6 +27,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         (None, None) => return Ok(()),
     };
     let copy = format!("copy the database with `cp {} copy.db` and restore the copy", tty::shell::path(file));
+    // Only the WAL and the file system of this value are used, so its root does not matter.
     let dirs = DataDir::new(file, Some(&log));
     if !dirs.has_wal() {
         let why = format!(
@@ -50,7 +51,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
             return Err(Error::refused(&log, why));
         }
     };
-    let Some(lacks) = lacking(&recovered, &log) else { return Ok(()) };
+    let Some(missing) = lacking(&recovered, &log) else { return Ok(()) };
     let start = member.as_deref().and_then(Path::parent).map(|data_dir| {
         let log = wal_dir.map(|dir| format!(" --wal-dir {}", tty::shell::path(dir))).unwrap_or_default();
         format!(
@@ -60,7 +61,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
     });
     let start = start.unwrap_or_default();
     let why = format!(
-        "this database lacks {lacks}. To avoid losing data, {start}start etcd on the data directory once \
+        "this database lacks {missing}. To avoid losing data, {start}start etcd on the data directory once \
          more, stop it with SIGTERM, and retry"
     );
     Err(Error::refused(file, why))
@@ -83,14 +84,15 @@ pub(crate) fn lacking(recovered: &wal::Recovered, dir: &Path) -> Option<String> 
 
 /// The directory of the member to which a database belongs, even if `file` is a link to it.
 pub(crate) fn member_of(file: &Path) -> Option<PathBuf> {
-    let is_members = |name: &PathBuf| {
+    let owning_member = |name: &PathBuf| {
         let above = name.parent()?;
         let member = if above.ends_with("snap") { above.parent()? } else { above };
         let dir = DataDir::new(member.parent()?, None).with_member(member.to_owned());
-        let is_one = dir.has_wal() || member.file_name()? == "member";
-        ([dir.etcd_database(), dir.database()].contains(name) && is_one).then(|| member.to_owned())
+        // The directory is a member's if it has a WAL, or has the usual name.
+        let is_member_dir = dir.has_wal() || member.file_name()? == "member";
+        ([dir.etcd_database(), dir.database()].contains(name) && is_member_dir).then(|| member.to_owned())
     };
-    names(file).iter().find_map(is_members)
+    names(file).iter().find_map(owning_member)
 }
 
 /// The absolute paths of a file: the given one, the one with the links in its directory resolved, and those

@@ -47,7 +47,7 @@ impl Digest {
         read.map_err(|error| etcd::damaged(path, &error))
     }
 
-    /// The digest of etcd's database.
+    /// The digest of etcd's database. As in `HashKV`, the hash begins with the name of the bucket `key`.
     pub(crate) fn of_database(reader: &mut bolt::Reader<impl Read + Seek>) -> Result<Digest, bolt::Error> {
         let mut digest = Digest { hash: crc32c::crc32c(b"key"), ..Digest::default() };
         reader.for_each(b"key", |key, value| {
@@ -68,6 +68,7 @@ impl Digest {
         let mut digest = Digest { hash: crc32c::crc32c(b"key"), ..Digest::default() };
         let end: RowKey = [u8::MAX; size_of::<RowKey>()];
         backend.view()?.for_each_row(row_key(0, 0), end, |key, tombstone, record| {
+            // etcd marks a tombstone by a suffix of its key, and Cairn's store by a flag.
             let mark = if tombstone { TOMBSTONE_MARK } else { &[] };
             digest.add(&[key, mark], record);
             ControlFlow::Continue(())

@@ -47,6 +47,7 @@ pub(crate) struct EtcdMember {
     pub(crate) recent: RecentEntries,
     /// The keys of the v2 API after all entries.
     pub(crate) v2_keys: KeySet,
+    /// The locks on the database and on the WAL.
     _held: (Box<dyn Guard>, Wal),
 }
 
@@ -77,6 +78,7 @@ impl EtcdMember {
         let stored = StoredMembers::read(&info.members, &info.removed, info.conf_state.as_deref())?
             .with_limit(max_learners);
         let (members, mut v2_keys, recent) = replay(dirs, &reader, index, &stored)?;
+        // The replayed member list is checked against the one in the database.
         let members = members.confirmed(&stored).map_err(|difference| {
             let why = format!(
                 "the member list in etcd's data directory cannot be determined: {difference}. Nothing has \
@@ -86,6 +88,8 @@ impl EtcdMember {
             Error::refused(dirs.root(), why)
         })?;
         recovered.entries.iter().for_each(|entry| v2_keys.follow(entry));
+        // The database has the term only from etcd 3.5 on. Otherwise it comes from the WAL, or from the
+        // replay.
         let logged = reader.read(index, index, 0)?.map(|(term, _)| term);
         let known = recent.as_ref().map(RecentEntries::last_term);
         let term = (info.term > 0).then_some(Term(info.term)).or(logged).or(known);
@@ -134,6 +138,8 @@ impl EtcdMember {
                 );
                 Error::refused(wal_dir, why)
             })?;
+            // `predict` applies a configuration change as etcd would, and returns a replacement if etcd would
+            // reject it.
             if let Some(corrected) = members.predict(entry, stored, max_learners)? {
                 *entry = corrected;
             }
@@ -245,9 +251,9 @@ impl RecentEntries {
     }
 
     fn push(&mut self, entry: Entry, is_undecided: bool) {
-        // The recent entries begin again after such an entry, so that a follower gets a snapshot instead. The
-        // follower may run a release that stops at a v2 request, or find no etcd to query about a
-        // configuration change whose outcome is undecided.
+        // A v2 request or an undecided configuration change is dropped with all entries before it, so that a
+        // follower that needs it gets a snapshot instead. The follower may run a release that stops at a v2
+        // request, or find no etcd member to query about the outcome of the change.
         if is_undecided || apply::is_v2(&entry) {
             *self = RecentEntries::after(entry.index, entry.term);
             return;
@@ -284,6 +290,7 @@ fn replay(
             return Ok((stored.membership(), v2_keys, None));
         };
         for entry in entries {
+            // A change is undecided if etcd may have rejected it for its limit of learners.
             let is_undecided = members.follow(&entry, stored)?;
             v2_keys.follow(&entry);
             done = entry.index;

@@ -41,8 +41,11 @@ impl EtcdFolders {
     /// The disk has failed, or another process uses the WAL.
     pub fn of(dir: &DataDir, state: &MemberState, data: Data) -> Result<EtcdFolders, Error> {
         let had_db_hard_link = state.deployment.has_db_hard_link && dir.database_exists()?;
+        // `OtherDatabase` means that `snap/db` is another database of Cairn, and `Foreign` that it is not
+        // Cairn's.
         let is_replaced = match dir.db_hard_link()? {
             DbHardLink::Missing if had_db_hard_link && data == Data::LostWal => {
+                // The missing link is evidence only if this directory can have one.
                 let is_emptied = dir.is_wal_removed()? && dir.can_create_db_hard_link();
                 return Ok(if is_emptied { EtcdFolders::Emptied } else { EtcdFolders::Unchanged });
             }
@@ -80,10 +83,13 @@ fn match_of_copy(dir: &DataDir, state: &MemberState, has_new_wal: bool) -> Resul
     let Some(log) = read_log_after(dir, index)?.filter(|log| log.install.is_none()) else {
         return Ok((LogMatch::Different, index));
     };
-    let is_restores_wal = log_id::of(&log.metadata)
+    // A restore writes a random *log ID* into the metadata of its WAL. A WAL with such an ID counts as that
+    // of the copy, unless it may be the member's own, used WAL.
+    let is_wal_of_restore = log_id::of(&log.metadata)
         .is_some_and(|id| has_new_wal || log.entries.is_empty() || Some(id) != state.identity.log_id);
-    let is_mixed =
-        !is_restores_wal && has_first_state(&open_copy(dir)?) && !planted::is("restored-copy-takes-old-wal");
+    let is_mixed = !is_wal_of_restore
+        && has_first_state(&open_copy(dir)?)
+        && !planted::is("restored-copy-takes-old-wal");
     Ok((if is_mixed { LogMatch::Different } else { LogMatch::Unknown }, index))
 }
 
@@ -135,6 +141,7 @@ fn has_replacing_etcd(dir: &DataDir) -> Result<bool, Error> {
 /// The disk has failed. [`DataDir::recover`] then leaves the old member or the empty one.
 pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
     let _lock = dir.lock()?;
+    // As in a repair, an empty directory replaces the old one, which is kept.
     let staged = dir.stage(Replacement::Repair(time.to_owned()))?;
     // A replica's first snapshot and a restore need a directory without any file.
     staged.dir().replace_state(|_| MemberState::default())?;
@@ -152,8 +159,8 @@ pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
     if dir.db_hard_link()? == DbHardLink::Foreign {
         return Ok(kept);
     }
-    // A directory that still has its directory IDs has only lost `cairn.redb`, and `snap/db` is the same
-    // database.
+    // The directory IDs, by which peers recognize this directory, are set aside with a database. If they are
+    // still there, only `cairn.redb` was lost, and `snap/db` is the same database.
     let known = dir.state()?.identity;
     if known.directory_ids.is_none()
         && let Some(identity) = identity_of_copy(dir, known.log_id)?
@@ -161,6 +168,7 @@ pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
         // The copy is of another history, so nothing that is known about the member's data holds for it.
         dir.replace_state(|state| MemberState { identity, ..state.into_empty() })?;
     }
+    // Makes the file at `snap/db` the member's database.
     dir.adopt_db_hard_link()?;
     Ok(kept)
 }

@@ -64,6 +64,7 @@ pub fn export(
 ) -> Result<Exported, Error> {
     match fs::read_dir(to) {
         Ok(mut entries) => {
+            // The remains of an interrupted export do not count.
             let is_expected = |name: &OsStr| *name == *Replacement::Create.building() || name == "lost+found";
             if entries.any(|entry| entry.is_ok_and(|entry| !is_expected(&entry.file_name()))) {
                 return Err(Error::refused(
@@ -76,11 +77,12 @@ pub fn export(
         Err(error) => return Err(Error::Io("read", to.to_owned(), error)),
     }
     dirs.recover()?;
-    let _lock = held(dirs)?;
+    let _lock = lock_for_export(dirs)?;
     let copy = DataDir::new(to, None);
     copy.recover()?;
     let staged = copy.stage(Replacement::Create)?;
     let exported = write(dirs, staged.dir(), overrides, progress)?;
+    // The copy gets the owner of the original.
     Local::SYNCED.own_as(dirs.member(), to).map_err(Error::io("change the owner of", to))?;
     staged.commit()?;
     Ok(Exported { kept: dirs.member().to_owned(), ..exported })
@@ -101,7 +103,7 @@ pub fn export_in_place(
     if dirs.contents()?.data == Data::Etcd && dirs.file_system().kind(&kept).is_ok() {
         return exported(dirs, kept);
     }
-    let _lock = held(dirs)?;
+    let _lock = lock_for_export(dirs)?;
     let staged = dirs.stage(Replacement::ToEtcd)?;
     let exported = write(dirs, staged.dir(), overrides, progress)?;
     Ok(Exported { kept: staged.commit()?.member, ..exported })
@@ -118,7 +120,7 @@ fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
 }
 
 /// Locks a Cairn member, so that it cannot start, and checks that it may be exported.
-fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
+fn lock_for_export(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     match dirs.contents()?.data {
         Data::Etcd => {
             return Err(Error::refused(
@@ -148,6 +150,9 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
 /// Refuses an export after which etcd would allow clients more than Cairn did: writes behind a fence, or
 /// reads of compacted history.
 fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result<(), Error> {
+    // A *fence* makes a cluster refuse writes while a replica is promoted, and is final once the cluster has
+    // handed over to that replica. `compacts` is true if the export drops history that `--keep-history` has
+    // kept.
     let Translated { fence, compacts, is_alone } = translated;
     let is_final = fence.as_ref().is_some_and(|fence| fence.successor.is_some());
     let facts = RecoveryFacts {
@@ -178,6 +183,7 @@ fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result
     Err(Error::refused(dirs.root(), why))
 }
 
+/// Writes etcd's database, `.snap` file and WAL into the directory `new`.
 fn write(
     dirs: &DataDir,
     new: &DataDir,
@@ -186,7 +192,7 @@ fn write(
 ) -> Result<Exported, Error> {
     let backend = dirs.open_database(backend::Options::sequential())?;
     let position = backend.log_position()?;
-    let (held, mut recovered) =
+    let (wal_lock, mut recovered) =
         log::read(dirs, Index(position.index)).map_err(|error| advise(dirs, error))?;
     if LogMatch::of(position, recovered.last_request.as_ref()) == LogMatch::Different {
         return Err(other_history(dirs));
@@ -202,6 +208,8 @@ fn write(
     progress(Phase::Reading, 0, total);
     let mut taken = snapshot::take(&backend)?;
     let meta = taken.meta().clone();
+    // `translate` rewrites the state and the pending entries without Cairn's own features, and reports what
+    // that changes.
     check(dirs, for_etcd::translate(&mut taken, &mut recovered.entries)?, overrides)?;
     let snapshots = new.snapshots();
     new.disk().create_dir(&snapshots).map_err(Error::io("create", &snapshots))?;
@@ -216,8 +224,9 @@ fn write(
     let mut file = create(new, &path, bytes.len() as u64)?;
     file.write_all(&bytes).and_then(|()| file.sync()).map_err(Error::io("write", &path))?;
     log::write(new, &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
+    // Records that Cairn may convert the exported directory again.
     new.update(|state| state.deployment.allows_conversion = true)?;
-    drop(held);
+    drop(wal_lock);
     Ok(Exported {
         member_id,
         cluster_id,

@@ -85,6 +85,8 @@ pub fn convert_from_etcd(
                     failure => failure.into(),
                 },
             )?;
+        // The new log also has the last entries that the database contains, for followers that are a little
+        // behind.
         let (index, term) = etcd.recent.after;
         let entries = etcd.recent.entries.iter().chain(&etcd.entries);
         let begin = SnapshotMeta { index, term, ..meta };
@@ -111,7 +113,8 @@ pub fn convert_from_etcd(
     };
     let index = etcd.at.0;
     let pending_entries = etcd.entries.len();
-    // A failure is ignored here. The start that follows retries, and reports it.
+    // Scripts for etcd expect the database at `snap/db`, so it gets a hard link there. A failure is ignored
+    // here. The start that follows retries, and reports it.
     let _ = staged.dir().create_db_hard_link();
     let kept = staged.commit()?.member;
     Ok(Converted { member_id, cluster_id, index, pending_entries, hash, kept })
@@ -150,6 +153,7 @@ fn is_restored(etcd: &EtcdMember, revision: i64) -> bool {
 /// WAL that is merely left over from before the flag is accepted: it begins like the other WAL, or ends
 /// before the database.
 fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
+    // The same member, with its WAL in the default place.
     let default = dirs.with_member(dirs.member().to_owned());
     let database = dirs.etcd_database();
     let inner = default.wal();
@@ -161,8 +165,9 @@ fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
     let (Ok((_, own)), Ok((_, other))) = (log::read(&default, end), log::read(dirs, end)) else {
         return Ok(());
     };
-    let goes_on = !own.entries.is_empty() && other.entries.starts_with(&own.entries);
-    if own.install == other.install && (own.entries == other.entries || goes_on) {
+    // The WAL in `--wal-dir` continues the one in the default place.
+    let continues_own = !own.entries.is_empty() && other.entries.starts_with(&own.entries);
+    if own.install == other.install && (own.entries == other.entries || continues_own) {
         return Ok(());
     }
     let why = format!(

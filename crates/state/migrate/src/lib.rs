@@ -12,6 +12,10 @@
 //! | state | `member/snap/db`, a bbolt database | `member/cairn.redb` |
 //! | members | that database from 3.6 on; before, the v2 store in `member/snap/*.snap` and the log | in the state |
 //! | log | `member/wal`, or `--wal-dir` | the same directory and format |
+//! The crate also writes restored members, and rescues a database whose WAL is lost. The new directory is
+//! *staged* while it is built, and *committed* by the exchange. The *origin* of a restored member is a digest
+//! of its first state, by which members recognize that they were restored alike. `planted::is` guards a
+//! deliberate bug that only test builds can enable.
 //!
 //! # The steps
 //!

@@ -46,6 +46,7 @@ pub(crate) fn write<'a>(
     // The commit index on disk may be older than the state.
     let hard_state = HardState { commit: hard_state.commit.max(meta.index), ..*hard_state };
     if meta.index > Index(0) {
+        // The record that the log continues after a snapshot of this state.
         wal.append_install(meta, &hard_state)?;
     }
     let mut bytes = 0;

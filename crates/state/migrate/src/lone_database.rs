@@ -35,6 +35,7 @@ pub fn convert_lone_database(
     let database = dirs.etcd_database();
     let fs = dirs.file_system();
     let _lock = (dirs.lock()?, etcd::lock(dirs, &database)?);
+    // A snapshot ends with a SHA-256, which its size shows. A raw database has none.
     let kind = fs.resolve(&database).and_then(|file| fs.kind(&file));
     if matches!(kind.map_err(Error::io("read the size of", &database))?, Kind::File(size) if digest::is_present(size))
     {
@@ -59,8 +60,10 @@ pub fn convert_lone_database(
     })?;
     let hash = shared.store.hash_kv(0).map_err(Failure::Store)?;
     drop(shared);
+    // Some disk space must stay free for the member's first writes.
     fs.check_reserve(new.wal()).map_err(Error::io("write", new.wal()))?;
-    // A failure is ignored here. The start that follows retries, and reports it.
+    // Scripts for etcd expect the database at `snap/db`, so it gets a hard link there. A failure is ignored
+    // here. The start that follows retries, and reports it.
     let _ = new.create_db_hard_link();
     let kept = staged.commit()?.member;
     Ok(Converted { member_id, cluster_id, index, pending_entries: 0, hash, kept })

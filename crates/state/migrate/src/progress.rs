@@ -26,7 +26,9 @@ pub struct ProgressReader<'a, 't, F> {
     file: F,
     phase: Phase,
     total: u64,
+    /// The current offset in the file.
     at: u64,
+    /// The highest offset that was reported, so that the progress never falls after a seek.
     furthest: u64,
     progress: &'a mut Progress<'t>,
 }

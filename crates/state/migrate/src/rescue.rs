@@ -88,6 +88,7 @@ pub fn rescue_advice(dirs: &DataDir) -> String {
                 tty::shell::path(&database)
             )
         }
+        // `cairn.redb` is gone, but its hard link at `snap/db` still has the data.
         false if !dirs.has_database() && dirs.has_db_hard_link() => {
             format!("cairn snapshot restore {}", tty::shell::path(&dirs.etcd_database()))
         }

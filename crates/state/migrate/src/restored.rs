@@ -42,12 +42,14 @@ pub fn write_restored<E: From<Error>>(
     let origin = Origin { parent: member.parent, ..origin_of(&shared, member.id)? };
     let mut metadata =
         Metadata { node_id: Some(member.id), cluster_id: Some(member.cluster_id) }.encode_to_vec();
+    // The WAL and the directory share a random number, by which a start recognizes a WAL from before the
+    // restore.
     let log_id = Some(log_id::add(&mut metadata));
     let identity = datadir::Identity { origin, log_id, began_empty: false, directory_ids: None };
     new.update(|state| state.identity = identity).map_err(Error::from)?;
 
-    // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by
-    // either agree.
+    // Only the current term is raised. The restored entries keep the term that etcdutl gives them, so that
+    // members restored by Cairn and by etcdutl have equal logs.
     let state = HardState { term: member.term.unwrap_or(meta.term), vote: None, commit: meta.index };
     let write_log = || {
         let mut wal =
@@ -65,6 +67,7 @@ pub(crate) fn origin_of(shared: &Shared, id: u64) -> Result<Origin, Error> {
     Ok(Origin {
         state: Some(backup::state_digest(shared).map_err(Failure::Store)?),
         revision: shared.store.current_revision(),
+        // The other members have yet to show that they were restored from the same state.
         unconfirmed: shared.cluster.get().members.keys().copied().filter(|other| *other != id).collect(),
         ..Origin::default()
     })

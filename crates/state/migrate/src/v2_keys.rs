@@ -41,6 +41,7 @@ impl KeySet {
         if !apply::is_v2(entry) {
             return;
         }
+        // A v2 request is stored either inside etcd's usual wrapper, or bare.
         let request = match raft_request::decode(&entry.data[..]) {
             Ok(wrapper) => wrapper.v2,
             Err(_) => raft_request::decode_v2(&entry.data),

@@ -63,16 +63,19 @@ impl Fetch<'_> {
         let descend = query.order() == SortOrder::Descend;
         let order = |a: &Rank, b: &Rank| -> Ordering { if descend { b.cmp(a) } else { a.cmp(b) } };
         let mut items: Vec<(Rank, Stored)> = stored.iter().map(|&stored| (Rank::default(), stored)).collect();
+        // The ranges of `items` whose order is still undecided.
         let mut groups = Vec::from_iter((items.len() > 1).then_some(0..items.len()));
         while let Some(group) = groups.pop() {
             let mut start = group.start;
             let items = &mut items[group];
+            // The pivot is the value of the group's middle record.
             let pivot = self.fetch(&[items[items.len() / 2].1])?.remove(0).0;
             let pivot = value(&pivot);
-            let members: Vec<Stored> = items.iter().map(|item| item.1).collect();
-            self.visit_stored(&members, |at, record| items[at].0 = Rank::of(value(record), pivot))?;
+            let group_records: Vec<Stored> = items.iter().map(|item| item.1).collect();
+            self.visit_stored(&group_records, |at, record| items[at].0 = Rank::of(value(record), pivot))?;
             items.sort_by(|a, b| order(&a.0, &b.0));
             for equal in items.chunk_by(|a, b| a.0 == b.0) {
+                // Records of equal rank need another pass, unless all of them lie beyond the limit.
                 if equal.len() > 1 && equal[0].0.is_ambiguous() && start < query.max_records() {
                     groups.push(start..start + equal.len());
                 }
@@ -82,6 +85,8 @@ impl Fetch<'_> {
         let more = items.len() > query.max_records();
         let sorted: Vec<Stored> = items.iter().take(query.max_records()).map(|item| item.1).collect();
         drop(items);
+        // Without `keys_only`, the caller reads the records later. With it, they are copied here without
+        // values.
         if !query.keys_only {
             return Ok((Pick::Stored(sorted.into()), more));
         }

@@ -9,8 +9,10 @@ use crate::record::{self, Header};
 /// A record keeps its whole chunk alive, so chunks begin small and grow with the response.
 #[derive(Default)]
 pub(crate) struct Chunks {
+    /// The unused rest of the current chunk.
     open: BytesMut,
-    next: usize,
+    /// The current chunk size, in bytes. It doubles with each allocation, up to [`LARGEST_CHUNK`].
+    chunk_bytes: usize,
 }
 
 const SMALLEST_CHUNK: usize = 4 << 10;
@@ -33,9 +35,9 @@ impl Chunks {
 
     fn reserve(&mut self, len: usize) {
         if self.open.capacity() < len {
-            self.next = (self.next * 2).clamp(SMALLEST_CHUNK, LARGEST_CHUNK);
+            self.chunk_bytes = (self.chunk_bytes * 2).clamp(SMALLEST_CHUNK, LARGEST_CHUNK);
             // A record that fills more than half of a chunk gets a buffer of its own size.
-            let size = if len > self.next / 2 { len } else { self.next };
+            let size = if len > self.chunk_bytes / 2 { len } else { self.chunk_bytes };
             self.open = BytesMut::with_capacity(size);
         }
     }

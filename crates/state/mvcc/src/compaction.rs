@@ -82,6 +82,7 @@ pub(crate) struct Sweep {
 /// A physical compaction in progress. It removes rows in revision order, which is their order on disk, so
 /// whole pages are freed at once. Removal in key order would rewrite a page for every few rows.
 struct RunningCompaction {
+    /// The revision that is compacted to.
     target: i64,
     window: Window,
     phase: Phase,
@@ -127,7 +128,7 @@ impl Sweep {
 
     /// Returns the revision of the last finished compaction, if the compaction to `target` is still pending
     /// and has removed no row yet.
-    pub(crate) fn before(&self, target: i64) -> Option<i64> {
+    pub(crate) fn finished_before(&self, target: i64) -> Option<i64> {
         (self.running.is_none() && !self.interrupted && target > self.finished).then_some(self.finished)
     }
 }
@@ -147,6 +148,8 @@ impl Writer {
         if revision > state.current {
             return Err(CompactError::Future { current_revision: state.current });
         }
+        // Responses that are still being sent may need rows that this compaction removes, so a view of the
+        // present rows is saved for them.
         let record_cache = Arc::clone(state.row_handles.record_cache());
         state.row_handles.retain_view(record_cache);
         state.compact = revision;
@@ -170,6 +173,7 @@ impl Store {
             if target <= sweep.finished {
                 return Ok(Progress { state: ProgressState::Done, rows: 0 });
             }
+            // The table shows only sealed write batches. No row may be removed until the marker is in one.
             let sealed = read_marker(|name| shared.backend.table_get(Table::Meta, name), SCHEDULED)?;
             if sealed.is_none_or(|sealed| sealed < target) {
                 return Ok(Progress { state: ProgressState::More, rows: 0 });
@@ -272,6 +276,7 @@ fn remove_from_index(shared: &Shared, from: &[u8], target: i64, before: Revision
     let mut removed = Vec::new();
     let mut state = RwLockUpgradableReadGuard::upgrade(state);
     state.index.sweep_leaf(from, |history| {
+        // `left` is whether the key has versions left; `sweep_leaf` removes a key that has none.
         let (left, versions) = history.compact(target, before);
         removed.push(versions);
         left

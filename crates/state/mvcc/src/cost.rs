@@ -78,10 +78,13 @@ impl Store {
             return Cost { keys: counted, ..Cost::default() };
         }
         let existing = matching.unwrap_or(if is_past { versions } else { live });
+        // `wanted` keys are examined for the result, and `walked` adds the deleted keys between them.
+        // `listed` records are returned. A sort with a limit buffers up to twice as many, which is `sorted`.
         let wanted = query.keys_to_visit().min(existing);
         let walked = wanted.saturating_mul(KEYS_PER_LEAF).min(wanted + versions - live);
         let listed = query.max_records().min(existing);
         let sorted = listed.saturating_mul(2).min(existing);
+        // `read` is the time for reading values, expressed as a number of visited keys.
         let (read, memory) = if query.target() == SortTarget::Value {
             // Reading a KiB takes about as long as visiting ten keys.
             (existing * (1 + record / 100), existing * KEY_BYTES + 2 * record)

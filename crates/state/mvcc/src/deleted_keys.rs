@@ -59,6 +59,8 @@ impl IndexSource {
             if records.len() < length { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
         let ((index, is_committed), range) = (self.index.lock().clone(), KeyRange::From(first.clone()));
+        // After the commit every deleted key has changed since `before`, so the walk can skip unchanged
+        // nodes.
         match is_committed {
             true => index.walk_changed(&range, before, visit),
             false => index.walk_existing(&range, before, Direction::Ascending, visit),
@@ -69,11 +71,13 @@ impl IndexSource {
 
 /// The records of consecutive keys.
 struct Block {
+    /// The positions of the block's keys among all deleted keys.
     positions: Range<usize>,
     first_key: Bytes,
     records: Records,
 }
 
+/// Where a block's records are: in memory, or dropped and to be read again from the index.
 enum Records {
     Kept(Bytes),
     InIndex { index_source: Arc<IndexSource>, lease: Option<i64> },
@@ -82,6 +86,7 @@ enum Records {
 /// Ascending keys that were deleted at consecutive sub revisions, as the records of their tombstones.
 #[derive(Default)]
 pub(crate) struct DeletedKeys {
+    /// The revision of the first deletion.
     pub(crate) first: Revision,
     /// The end offset of each record, as if all records were in one buffer.
     ends: Vec<u32>,
@@ -149,6 +154,7 @@ impl DeletedKeys {
             && index_source.read(first_key, lease, kept.len()) == **kept
         {
             self.kept -= kept.len();
+            // The key was a slice of the records, and would keep them in memory.
             *first_key = Bytes::copy_from_slice(first_key);
             *records = Records::InIndex { index_source: Arc::clone(index_source), lease };
         }
@@ -185,6 +191,7 @@ impl DeletedKeys {
         (self.block(number), self.place_in(number, at))
     }
 
+    /// The byte range of the record at position `at` within the block `number`.
     fn place_in(&self, number: usize, at: usize) -> Range<usize> {
         let start = self.bytes_before(self.blocks[number].positions.start);
         self.bytes_before(at) - start..self.bytes_before(at + 1) - start

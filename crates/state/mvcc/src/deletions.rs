@@ -25,6 +25,7 @@ pub(crate) const MIN_PACKED: usize = 1_024;
 /// keys.
 #[derive(Clone, Debug)]
 pub struct Deletions {
+    /// The keys of the whole run, as the rows of their tombstones.
     pub(crate) rows: Arc<DeletedKeys>,
     /// The positions in `rows` that belong to this slice.
     within: Range<usize>,
@@ -74,6 +75,7 @@ impl Deletions {
         Event::tombstone(&self.key(at), self.revision(at))
     }
 
+    /// The index's entry for the deletion at a position.
     pub(crate) fn version(&self, at: usize) -> Version {
         Version::tombstone(self.revision(at), self.row_len(at))
     }
@@ -90,6 +92,7 @@ impl Deletions {
         Deletions { rows: Arc::clone(&self.rows), within: start + part.start..start + part.end }
     }
 
+    /// The length of the stored row at a position. Unlike the event's record, the row holds only the key.
     fn row_len(&self, at: usize) -> usize {
         self.rows.record_len(self.within.start + at)
     }

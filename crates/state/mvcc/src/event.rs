@@ -57,6 +57,7 @@ impl Event {
         self.key.len() + record::value_of(&self.record).map_or(0, <[u8]>::len)
     }
 
+    /// The index's entry for this event.
     pub(crate) fn version(&self) -> Version {
         if self.tombstone {
             Version::tombstone(self.revision, record::key_field_len(self.key.len()))

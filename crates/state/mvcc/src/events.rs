@@ -31,6 +31,7 @@ pub enum Span<'a> {
     Packed(Deletions),
 }
 
+/// Where an event is stored: in the list, or at a position within packed deletions.
 enum Location<'a> {
     Listed(&'a Event),
     Packed(&'a Deletions, usize),
@@ -146,6 +147,7 @@ impl Events {
         self.packed.push((self.listed.len(), deletions));
     }
 
+    /// The index's entry for the event at a position.
     pub(crate) fn version(&self, at: usize) -> Version {
         match self.locate(at) {
             Location::Listed(event) => event.version(),
@@ -155,6 +157,8 @@ impl Events {
 
     fn locate(&self, mut at: usize) -> Location<'_> {
         for (before, deletions) in &self.packed {
+            // `at` no longer counts the earlier packed deletions, so it compares with a number of listed
+            // events.
             match at.checked_sub(*before) {
                 None => break,
                 Some(within) if within < deletions.count() => return Location::Packed(deletions, within),

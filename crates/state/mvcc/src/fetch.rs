@@ -15,6 +15,7 @@ use crate::select::Stored;
 /// Fetches the records that a selection picked.
 pub(crate) struct Fetch<'a> {
     view: View,
+    /// The uncommitted changes of the transaction that reads, if any.
     overlay: Option<&'a Overlay>,
     record_cache: &'a RecordCache,
 }
@@ -40,6 +41,7 @@ impl<'a> Fetch<'a> {
         self.visit(committed, |place, found| found.read().map(|bytes| take(place, bytes)))
     }
 
+    /// Reads the records of the selected versions, in their order.
     pub(crate) fn fetch(&self, picked: &[Stored]) -> Result<Records, ReadError> {
         if let [one] = picked {
             let one = one.revision();
@@ -72,12 +74,14 @@ impl<'a> Fetch<'a> {
         mut stored: Vec<(Revision, usize)>,
         mut take: impl FnMut(usize, FoundRecord<'_, '_>) -> Result<(), backend::Error>,
     ) -> Result<(), ReadError> {
+        // The number of unwanted rows that the backend may scan past. With 0, it looks each row up.
         let mut max_other_rows = 0;
         if is_dense(stored.iter().map(|(revision, _)| revision.main)) {
             stored.sort_unstable();
             max_other_rows = stored.len() * ROWS_PER_LOOKUP;
         }
         let keys: Vec<_> = stored.iter().map(|(revision, _)| revision.to_row_key()).collect();
+        // `read_each` returns how many of the keys it found, so the row at that position, if any, is missing.
         let found = self.view.read_each(&keys, max_other_rows, |at, found| take(stored[at].1, found))?;
         stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }

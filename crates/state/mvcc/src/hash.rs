@@ -47,6 +47,7 @@ impl HashKv {
         self.has_span_of(other) && self.hash == other.hash
     }
 
+    /// Whether both hashes cover the same revisions.
     fn has_span_of(&self, other: &HashKv) -> bool {
         (self.compact_revision, self.revision) == (other.compact_revision, other.revision)
     }
@@ -113,7 +114,11 @@ impl Store {
             // Compaction steps also hold this lock, so the view is opened before any step removes a row.
             let sweep = self.shared.sweep.lock();
             let target = self.compact_revision();
-            let Some(finished) = sweep.before(target).filter(|_| target > 0) else { return Ok(None) };
+            // `finished` is the revision of the previous compaction. It is `None` once the compaction to
+            // `target` has begun to remove rows.
+            let Some(finished) = sweep.finished_before(target).filter(|_| target > 0) else {
+                return Ok(None);
+            };
             (Snapshot { compact: target, ..self.snapshot()? }, finished)
         };
         if self.shared.compacted_hashes.lock().last().is_some_and(|last| last.revision >= snapshot.compact) {
@@ -140,6 +145,7 @@ impl Store {
     }
 
     fn snapshot(&self) -> Result<Snapshot, ReadError> {
+        // Waits for a long commit to end, so that the index has no part of an unpublished revision.
         let _complete = self.shared.long_commit.lock();
         let state = self.shared.state.read();
         Ok(Snapshot {
@@ -158,6 +164,7 @@ struct Snapshot {
     view: View,
     current: i64,
     compact: i64,
+    /// The revision of the last bump row.
     bump: Option<Revision>,
 }
 
@@ -200,6 +207,7 @@ impl Snapshot {
     }
 }
 
+/// Hashes the rows above `compact` up to `at`, and of the older rows those in `kept`, which must ascend.
 fn hash_rows(
     view: &View,
     kept: &[Revision],

@@ -35,7 +35,9 @@ pub struct KeyInfo {
 /// One version of a key in the index: all fields of its record except the key and the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
+    /// The main revision of the change.
     pub(crate) main: i64,
+    /// The revision that created the key; 0 for a tombstone.
     pub(crate) create: i64,
     /// The number of puts since the key was created; 0 for a tombstone.
     pub(crate) version: i64,
@@ -204,6 +206,7 @@ impl KeyHistory {
         sizes
     }
 
+    /// The last version at or before main revision `at`, which may be a tombstone.
     #[inline]
     fn last_until(&self, at: i64) -> Option<&Version> {
         if self.latest.main <= at { Some(&self.latest) } else { self.older.as_ref()?.last_until(at) }

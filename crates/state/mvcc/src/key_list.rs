@@ -15,8 +15,10 @@ use crate::select::{Source, key_record, passes};
 /// The list stores every `STRIDE`th key. A read starts its walk at the nearest stored key.
 pub(crate) const STRIDE: usize = 64;
 
+/// The keys that match a query, in ascending order.
 pub(crate) struct KeyList {
     pub(crate) index: Index,
+    /// The revision at which the keys are read.
     pub(crate) at: i64,
     pub(crate) query: RangeQuery,
     /// The length of each record, in bytes.
@@ -26,6 +28,7 @@ pub(crate) struct KeyList {
 }
 
 impl KeyList {
+    /// The memory that the list occupies without the index, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let starts: usize = self.starts.iter().map(|key| size_of::<Bytes>() + key.len()).sum();
         size_of_val(&self.lengths[..]) + starts
@@ -42,6 +45,7 @@ impl KeyList {
         // The walk stops at `part.end`, which lies within the query's range, so the walked range needs no
         // upper bound.
         Source::latest(&self.index, self.at, None).visit(&KeyRange::From(start.clone()), |key, version| {
+            // Only keys that pass the query's revision filters have a position in the list.
             if passes(&self.query, version) {
                 if position >= part.start {
                     records.push(key_record(&mut chunks, key, version));

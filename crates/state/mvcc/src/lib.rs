@@ -22,6 +22,12 @@
 //! row. A *view* is a read snapshot of the rows in `backend`. A restore that raises the revision writes a
 //! *bump row*, which has no key.
 //!
+//! A *selection* is the list of versions that match a query, before their records are read. A *live* key is
+//! one that exists now. A long run of deletions is *packed* into one [`Deletions`] value; every other event
+//! is *listed* as an [`Event`] of its own. A *long value* is one that `backend` stores apart from its row;
+//! the *head* of a row is its record without the value. `work::count` counts steps, so that tests can bound
+//! the cost of an operation without a clock.
+//!
 //! The rows and their `HashKV` are byte for byte etcd's; `backend` stores them. The parts of this crate:
 //!
 //! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it.

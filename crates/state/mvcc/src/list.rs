@@ -22,7 +22,9 @@ pub struct RecordList(List);
 
 enum List {
     InMemory(Records),
+    /// The revision and length of each record, and the handle through which their rows are read.
     Stored(StoredList, Rows),
+    /// Records without values, which are built from a snapshot of the index.
     Keys(Box<KeyList>),
 }
 
@@ -116,6 +118,7 @@ impl RecordList {
         let List::Stored(stored, _) = &self.0 else { return false };
         let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
         let part = self.part(0, bytes);
+        // The records count as short if, on average, they are small enough for the record cache.
         part.len() > bytes / record_cache::MAX_RECORD && is_near(stored) && !is_near(&stored[part])
     }
 
@@ -166,6 +169,8 @@ impl RecordList {
             }
             return Ok(());
         }
+        // `begins` has the offset in `out` of each record that has its space. `changed` is the revision of a
+        // row whose length differs from the index's, which is reported as a missing row.
         let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();

@@ -48,6 +48,7 @@ pub(crate) fn rebuild(
     view: &View,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
 ) -> Result<(Rebuilt, Sweep, Opened), ReadError> {
+    // `Machine` describes the host, and derives the number of threads from its resources.
     let threads =
         if view.approximate_rows()? < MIN_ROWS_FOR_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
@@ -70,6 +71,7 @@ pub(crate) fn rebuild(
 #[derive(Clone)]
 pub struct IndexedRows {
     pub(crate) index: Index,
+    /// The last main revision that the index covers.
     pub(crate) newest: i64,
     pub(crate) bump: Option<Revision>,
 }
@@ -182,7 +184,7 @@ impl Piece {
 fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
     let mut builder = Builder::new();
     let mut leases = Vec::new();
-    let mut close = |key: &[u8], history: KeyHistory| {
+    let mut finish_key = |key: &[u8], history: KeyHistory| {
         if history.is_live() && history.latest().lease != 0 {
             leases.push((Bytes::copy_from_slice(key), history.latest().lease));
         }
@@ -198,13 +200,13 @@ fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
             return;
         }
         if let Some(history) = history.replace(KeyHistory::new(version)) {
-            close(&key, history);
+            finish_key(&key, history);
         }
         key.clear();
         key.extend_from_slice(of);
     });
     if let Some(history) = history {
-        close(&key, history);
+        finish_key(&key, history);
     }
     (builder.finish(), leases)
 }

@@ -83,6 +83,7 @@ impl Overlay {
         let mut found: Vec<&Event>;
         if self.last.is_empty() {
             found = listed.iter().filter(|e| range.contains(&e.key)).collect();
+            // The newest change of each key sorts first, and is the one that `dedup_by` keeps.
             found.sort_by(|a, b| a.key.cmp(&b.key).then(b.revision.cmp(&a.revision)));
             found.dedup_by(|later, first| later.key == first.key);
         } else {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::index::Index;
 
 /// How many paginated lists are cached at once.
-const LISTS: usize = 64;
+const MAX_CACHED_LISTS: usize = 64;
 
 /// The counts of ranges with a longer start or end are not remembered.
 const MAX_KEY_BYTES: usize = 8 << 10;
@@ -26,10 +26,12 @@ pub(crate) struct PageCounts(Mutex<VecDeque<Page>>);
 
 #[derive(Clone, PartialEq)]
 struct Page {
+    /// The revision at which the page was read.
     at: i64,
     start: Bytes,
     /// None for a range without an end.
     end: Option<Bytes>,
+    /// The number of keys from `start` to `end`.
     count: u64,
 }
 
@@ -43,15 +45,16 @@ impl PageCounts {
             KeyRange::From(start) => (start, None),
             _ => return count(range),
         };
-        let known = self.nearest(at, start, end);
-        let (total, distance) = match &known {
-            Some(known) if known.start <= start => {
-                let passed = count(&KeyRange::range(known.start.clone(), start.clone()));
-                (known.count - passed, passed)
+        let nearest_page = self.nearest(at, start, end);
+        // `distance` is the number of keys between the starts of the cached page and of this page.
+        let (total, distance) = match &nearest_page {
+            Some(nearest_page) if nearest_page.start <= start => {
+                let passed = count(&KeyRange::range(nearest_page.start.clone(), start.clone()));
+                (nearest_page.count - passed, passed)
             }
-            Some(known) => {
-                let before = count(&KeyRange::range(start.clone(), known.start.clone()));
-                (known.count + before, before)
+            Some(nearest_page) => {
+                let before = count(&KeyRange::range(start.clone(), nearest_page.start.clone()));
+                (nearest_page.count + before, before)
             }
             None => (count(range), 0),
         };
@@ -61,10 +64,10 @@ impl PageCounts {
             let end = end.map(|end| Bytes::copy_from_slice(end));
             // A cached page is replaced only if this page continues it. A page more than `limit` keys away
             // belongs to another client.
-            let continued = known.filter(|_| distance <= limit as u64);
+            let continued = nearest_page.filter(|_| distance <= limit as u64);
             let mut pages = self.0.lock();
             pages.retain(|page| Some(page) != continued.as_ref());
-            pages.truncate(LISTS - 1);
+            pages.truncate(MAX_CACHED_LISTS - 1);
             pages.push_front(Page { at, start, end, count: total });
         }
         total

@@ -31,12 +31,15 @@ const CACHED_PARTS: usize = 32;
 /// created its key, or if the revision before it is compacted.
 pub struct PreviousRecords(Lookup);
 
+/// The previous records are located in the index either all at once, or in parts on demand.
 enum Lookup {
     All(Part),
     InParts {
         events: Events,
         index: Index,
+        /// The oldest readable revision.
         oldest: i64,
+        /// The handle through which the records are read, also after a compaction.
         rows: Rows,
         /// The cached parts, each with its number, the most recent first.
         cache: Mutex<VecDeque<(usize, Arc<Part>)>>,
@@ -64,6 +67,7 @@ impl Store {
         let oldest = state.compact.max(1);
         let all = 0..events.len();
         let rows = state.row_handles.rows();
+        // A few lookups under the lock cost less than a snapshot, which makes the next write copy nodes.
         if events.len() <= MAX_KEYS_UNDER_LOCK {
             return PreviousRecords(Lookup::All(find(&state.index, oldest, events, all, rows)));
         }
@@ -100,6 +104,7 @@ fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, ro
                 let main = deletions.revision(0).main;
                 let count = deletions.count();
                 let mut next = 0;
+                // How many unrelated keys the walk may still pass before it gives way to lookups.
                 let mut others = count;
                 let mut next_key = deletions.key(0);
                 index.walk(&KeyRange::From(next_key.clone()), |key, history| {
@@ -175,6 +180,7 @@ impl Part {
         Ok(events.map(|event| if self.has(event) { records.next() } else { None }).collect())
     }
 
+    /// Whether the event at this position in the part has a previous record.
     fn has(&self, event: usize) -> bool {
         self.offsets[event] < self.offsets[event + 1]
     }

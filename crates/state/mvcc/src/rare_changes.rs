@@ -36,17 +36,19 @@ impl RareChanges {
         to: i64,
         budget: usize,
     ) -> Option<RareChanges> {
-        let own: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
+        // The number of versions inside `ranges`.
+        let versions_inside: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
         // A scan wastes at most the versions outside `ranges`. If these are few, the index wins only for a
         // small number of changes, so the limits are tighter.
-        let (keys, most_rows) = match index.versions().saturating_sub(own) {
-            others if own * ROWS_PER_LOOKUP <= own + others => (budget, usize::MAX),
+        let (keys, max_rows) = match index.versions().saturating_sub(versions_inside) {
+            others if versions_inside * ROWS_PER_LOOKUP <= versions_inside + others => (budget, usize::MAX),
             others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),
         };
+        // The search gives up after `keys` changed keys, or with more than `max_rows` rows.
         let mut changes = RareChanges { rows: Vec::new(), next: to + 1 };
         let mut cost = 0;
         let is_too_much = |cost, changes: &RareChanges| {
-            cost > keys.saturating_mul(UNCHANGED_PER_KEY) || changes.rows.len() > most_rows
+            cost > keys.saturating_mul(UNCHANGED_PER_KEY) || changes.rows.len() > max_rows
         };
         for range in ranges {
             index.walk_changed(range, from - 1, |_, history| {

@@ -80,6 +80,7 @@ pub struct Selected {
 /// write copy the nodes on its path, which takes longer than so short a walk.
 pub(crate) const MAX_KEYS_UNDER_LOCK: usize = 64;
 
+/// What a read obtains under the lock: the finished selection, or the means to select without the lock.
 enum IndexMatches {
     Selection(Selection),
     /// The range was too long to walk under the lock.
@@ -153,6 +154,8 @@ impl Shared {
             IndexMatches::Selection(selection) => selection,
             IndexMatches::Snapshot(index, page_counts) => {
                 let source = Source::new(&index, current, at, overlay);
+                // A limited read at a past revision is usually a page of a list. Counting its range is slow,
+                // so the count is derived from that of the previous page.
                 let selection = if at < current && query.limit > 0 {
                     let count = page_counts.count(&index, &query.range, at, query.max_records());
                     source.select_counted(query, count as i64, usize::MAX)
@@ -162,6 +165,7 @@ impl Shared {
                 selection.expect("a selection without a budget has an answer")
             }
         };
+        // The index has no values, so a sort by value must read the records.
         if selection.by_value
             && let Pick::Stored(stored) = &selection.pick
         {

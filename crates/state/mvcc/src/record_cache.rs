@@ -35,9 +35,11 @@ struct Shard {
     slots: Vec<Slot>,
     /// The bytes of the slots and their records.
     bytes: usize,
+    /// The slot that the CLOCK algorithm examined last.
     hand: usize,
 }
 
+/// A cached record with its revision. `was_read` is the reference bit of the CLOCK algorithm.
 #[derive(Clone, Default)]
 struct Slot {
     main: i64,
@@ -49,6 +51,7 @@ struct Slot {
 
 impl RecordCache {
     pub(crate) fn new(capacity: usize) -> RecordCache {
+        // The cache is disabled if a shard could not hold two of the longest records.
         let shards = if capacity / SHARDS < 2 * MAX_RECORD { 0 } else { SHARDS };
         RecordCache { capacity, shards: (0..shards).map(|_| Mutex::default()).collect() }
     }

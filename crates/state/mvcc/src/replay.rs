@@ -118,6 +118,7 @@ impl Store {
     ) -> Result<Cost, ReadError> {
         let (_, view) = self.view_from(revision)?;
         let mut cost = Cost::default();
+        // The length of the current run of deletions. A run is packed from `MIN_PACKED` deletions on.
         let mut deletions = 0;
         let bounds = (Revision::new(revision, 0).to_row_key(), Revision::new(revision + 1, 0).to_row_key());
         view.for_each_head(bounds.0, bounds.1, |_, tombstone, head, length| {
@@ -186,6 +187,7 @@ struct Piece {
     events: Events,
     /// The run of deletions that follows `events` and is still being collected.
     deletions: Packer,
+    /// The shared buffers into which the records are copied.
     chunks: Chunks,
     bytes: usize,
     rows: usize,
@@ -199,7 +201,9 @@ struct Piece {
     max_memory: Option<usize>,
     /// The revision of the last row that was read.
     last: Revision,
+    /// The first revision that the piece does not cover.
     next: i64,
+    /// Whether the row at `last` could not be decoded.
     malformed: bool,
 }
 

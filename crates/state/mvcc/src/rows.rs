@@ -55,6 +55,7 @@ impl Rows {
     /// This needs no view.
     pub(crate) fn visit_cached(&self, at: Revision, take: impl FnOnce(&[u8])) -> Result<bool, ReadError> {
         let source = &self.0.0;
+        // A cache hit also counts as a client's read, and also fails if the backend has failed.
         source.backend.begin_read()?;
         Ok(source.record_cache.visit(at, take).is_some())
     }
@@ -92,7 +93,7 @@ impl RowHandles {
         let later = RowHandles::new(self.source.backend.clone(), record_cache);
         let RowHandles { source, handles } = std::mem::replace(self, later);
         drop(handles);
-        // Planted: rows-gone-after-miss.
+        // The view is needed only if a selection still holds an old handle. Planted: rows-gone-after-miss.
         if Arc::strong_count(&source) > 1 && !planted::is("rows-gone-after-miss") {
             // The error of `view` can be ignored: the backend has then failed, and every later read reports
             // that.

@@ -53,6 +53,7 @@ impl Batch {
     /// bytes after the prefix that all share, and completely only if these are equal.
     pub(crate) fn sort(&mut self) -> Run {
         let prefix = self.common_prefix();
+        // For each row, the first eight bytes of its key after the prefix, and its position in the batch.
         let mut order: Vec<(u64, u32)> =
             (0..self.rows.len()).map(|row| (head(&self.key(row)[prefix..]), row as u32)).collect();
         order.sort_unstable_by(|a, b| {
@@ -114,6 +115,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// Appends a row. `before` is the key of the previous row.
     fn push(&mut self, before: &[u8], key: &[u8], version: &Version) {
         let shared = shared(before, key);
         let most = key.len() - shared + ROW_BYTES;
@@ -130,6 +132,7 @@ impl Run {
         encode_varint(main as u64, chunk);
         encode_varint(sub.into(), chunk);
         encode_varint(length.into(), chunk);
+        // A tombstone has version 0, and neither a create revision nor a lease.
         if version != 0 {
             encode_varint(main.wrapping_sub(create) as u64, chunk);
             encode_varint(lease as u64, chunk);
@@ -143,6 +146,7 @@ struct Cursor {
     run: usize,
     chunks: std::vec::IntoIter<Vec<u8>>,
     chunk: Vec<u8>,
+    /// The offset of the next row in `chunk`.
     at: usize,
     key: Vec<u8>,
     /// The first eight bytes of the key after the prefix that all runs share, as a number. It decides most
@@ -215,6 +219,7 @@ pub(crate) fn merge(runs: Vec<Run>, mut visit: impl FnMut(&[u8], Version)) {
     let prefix = filled().reduce(|a, b| &a[..shared(a, b)]).map_or(0, <[u8]>::len);
     for (run, Run { chunks, .. }) in runs.into_iter().enumerate() {
         let chunks = chunks.into_iter();
+        // A placeholder, which the first `advance` overwrites.
         let version = Version::tombstone(crate::revision::Revision::new(0, 0), 0);
         let mut cursor = Cursor { run, chunks, chunk: Vec::new(), at: 0, key: Vec::new(), head: 0, version };
         if cursor.advance(prefix) {

@@ -25,6 +25,7 @@ use crate::top_k::TopK;
 pub(crate) struct Source<'a> {
     index: &'a Index,
     overlay: Option<&'a Overlay>,
+    /// The revision at which the keys are read.
     at: i64,
 }
 
@@ -45,6 +46,7 @@ pub(crate) struct Selection {
     pub(crate) pick: Pick,
 }
 
+/// The selected records, by where they must be read from.
 pub(crate) enum Pick {
     /// Records that need nothing from the backend.
     Records(Records),
@@ -83,6 +85,7 @@ impl<'a> Source<'a> {
         Source { index, overlay, at }
     }
 
+    /// The keys at revision `current`.
     pub(crate) fn latest(index: &'a Index, current: i64, overlay: Option<&'a Overlay>) -> Source<'a> {
         Source::new(index, current, current, overlay)
     }
@@ -130,6 +133,7 @@ impl<'a> Source<'a> {
                 return ControlFlow::Break(());
             }
             let mut step = || {
+                // The transaction's own change or deletion of the key hides the version in the index.
                 let hidden = visit_own_changes_up_to(Some(key), visit)?
                     || self.overlay.is_some_and(|overlay| overlay.packed_deletion(key).is_some());
                 match history.visible(self.at) {
@@ -152,6 +156,8 @@ impl<'a> Source<'a> {
 
     /// The number of keys that exist in the range; `None` if this takes visiting more than `budget` keys.
     fn count(&self, range: &KeyRange, budget: usize) -> Option<i64> {
+        // `latest_in` omits packed deletions, so the index's count cannot be corrected for them. The keys are
+        // walked instead.
         if self.overlay.is_some_and(|overlay| overlay.changes().has_packed()) {
             let mut count = 0;
             let mut visit = |_: &[u8], _: &Version| {
@@ -277,6 +283,7 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Whether a version passes the query's filters on the mod revision and the create revision.
 pub(crate) fn passes(query: &RangeQuery, version: &Version) -> bool {
     let within = |at: i64, min: i64, max: i64| (min == 0 || at >= min) && (max == 0 || at <= max);
     within(version.main, query.min_mod_revision, query.max_mod_revision)
@@ -295,7 +302,9 @@ struct KeyOrder {
     /// most `max_copied_bytes`.
     bytes: usize,
     max_copied_bytes: usize,
+    /// The length of each keys-only record, in case the result becomes a [`KeyList`].
     lengths: Vec<u32>,
+    /// Every [`STRIDE`]th key, at which the reads of a [`KeyList`] can start.
     starts: Vec<Bytes>,
     more: bool,
 }

@@ -41,6 +41,7 @@ pub(crate) struct Shared {
     /// Held while a long transaction is added to the index in several steps. Readers that need the index's
     /// sums to match a complete revision lock it before `state`.
     pub(crate) long_commit: Mutex<()>,
+    /// The progress of the compaction on disk.
     pub(crate) sweep: Mutex<Sweep>,
     /// The hashes taken before the latest compactions, ascending by revision.
     pub(crate) compacted_hashes: Mutex<Vec<HashKv>>,
@@ -56,6 +57,7 @@ pub(crate) struct State {
     pub(crate) current: i64,
     /// Whether a commit is in progress, so that `index` may have some versions of the next revision.
     pub(crate) is_committing: bool,
+    /// The oldest readable revision; -1 if the store was never compacted.
     pub(crate) compact: i64,
     /// The revision of the last bump row.
     pub(crate) bump: Option<Revision>,
@@ -72,6 +74,7 @@ impl Store {
     /// When the backend cannot be read or holds a row that is not a record.
     pub fn open(backend: Backend) -> Result<(Store, Writer, Opened), ReadError> {
         let meta = |name: &[u8]| backend.table_get(Table::Meta, name);
+        // While this guard exists, read-ahead is off, since the rows are read without their long values.
         let random_reads = backend.expect_random_reads();
         let (rebuilt, sweep, opened) = open::rebuild(&backend.view()?, meta)?;
         drop(random_reads);
@@ -167,7 +170,8 @@ impl<'a> Prepared<'a> {
         Ok(Prepared { incoming, rebuilt, sweep, opened })
     }
 
-    /// See [`Incoming::keep`].
+    /// Keeps the received state on disk even if this value is dropped, so that it can be installed after a
+    /// crash.
     ///
     /// # Errors
     /// If the disk fails.
@@ -198,12 +202,13 @@ impl Writer {
         self.current = rebuilt.current;
         self.last_search.take();
         let old = {
-            let mut shown = self.shared.state.write();
-            let record_cache = Arc::new(RecordCache::new(shown.row_handles.record_cache().capacity()));
-            shown.row_handles.retain_view(Arc::clone(&record_cache));
+            let mut locked_state = self.shared.state.write();
+            let record_cache = Arc::new(RecordCache::new(locked_state.row_handles.record_cache().capacity()));
+            // Responses that are still being sent keep a view of the old rows.
+            locked_state.row_handles.retain_view(Arc::clone(&record_cache));
             installed.publish();
             let state = rebuilt.into_state(RowHandles::new(self.shared.backend.clone(), record_cache));
-            std::mem::replace(&mut *shown, state)
+            std::mem::replace(&mut *locked_state, state)
         };
         *old_sweep = sweep;
         // The kept hashes describe the old state, which may have been corrupt.

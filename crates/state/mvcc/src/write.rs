@@ -123,6 +123,7 @@ impl WriteTxn<'_> {
             return ((!event.tombstone).then(|| event.version().info()), None);
         }
         let index = &self.writer.shared.state.read().index;
+        // The position that the previous search found is reused if it is for this key and no key has moved.
         let (last_key, last_position) = &mut *self.writer.last_search.borrow_mut();
         last_position.take_if(|position| !index.is_current(position) || last_key != key);
         let position = last_position.get_or_insert_with(|| {
@@ -206,8 +207,11 @@ impl WriteTxn<'_> {
         let mut events = Events::default();
         let mut packer = Packer::default();
         let mut at = self.next_change();
+        // The bytes of keys that the transaction's earlier deletions hold in memory.
         let copied: usize = self.overlay.changes().packed().map(|deletions| deletions.rows.kept()).sum();
         find(self, &mut |key, lease| {
+            // `push` returns the collected keys whenever they complete a block. Above the limit, that block
+            // is freed, and read from the index when it is needed.
             if let Some(keys) = packer.push(key, at, &mut events)
                 && copied + keys.kept() > COPIED_KEY_BYTES
             {
@@ -240,6 +244,8 @@ impl WriteTxn<'_> {
         }
         let revision = self.writer.current + 1;
         let count = events.len();
+        // A long commit releases the state's lock between steps. This lock blocks the readers that need the
+        // index's sums to match a complete revision.
         let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
         let mut state = shared.state.write();
         assert_eq!(state.current + 1, revision, "revisions are published one by one");
@@ -251,6 +257,7 @@ impl WriteTxn<'_> {
                 RwLockWriteGuard::bump(&mut state);
             }
             if let Some(index_source) = self.index_source.get().filter(|_| at % CHANGES_PER_SNAPSHOT == 0) {
+                // `false`: this snapshot does not have all changes of the transaction yet.
                 index_source.advance(&state.index, false);
             }
             match positions.next_if(|(change, _)| *change == at) {

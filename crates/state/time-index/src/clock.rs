@@ -19,6 +19,7 @@ pub struct Period {
     first: u64,
     /// The last applied entry in the last second.
     last: u64,
+    /// The first second. `until` is the last one.
     from: i64,
     until: i64,
     /// Whether the period was inferred and not observed: see [`Span::is_inferred`].
@@ -77,7 +78,8 @@ pub(crate) fn add_span(periods: &mut Vec<Period>, span: Span) {
     }
 }
 
-/// A sequence of periods, in log order, during which the clock neither went back nor jumped far ahead.
+/// A sequence of periods, in log order, during which the clock neither went back nor jumped far ahead. `from`
+/// and `until` are its first and last second, and `last` is its last Raft index.
 #[derive(Debug)]
 struct Run {
     periods: Vec<Period>,
@@ -89,6 +91,7 @@ struct Run {
 }
 
 impl Run {
+    /// Divides periods, which are in log order, into runs.
     fn split(observed: &[Period]) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for &period in observed {
@@ -127,6 +130,7 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
             (after.from, after.until)
         });
     }
+    // The time that the clock showed for the first new state after the step.
     let back_to = after.periods.iter().find(|period| period.first > before.last)?.from;
     let step = before.until - back_to;
     if step <= RESOLUTION {
@@ -140,6 +144,7 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
     let out_of_after = runs.get(later + 1).map(|next| (after.until, next.from));
     let ahead_since = into_before.into_iter().chain(before.breaks.iter().copied()).rfind(is_jump);
     let behind_until = after.breaks.iter().copied().chain(out_of_after).find(is_jump);
+    // The two seconds next to a jump are left out here. One of them is added again as a margin at the end.
     let from = match (ahead_since, behind_until) {
         (Some((since, _)), _) => since + 2,
         (None, Some(_)) => back_to,

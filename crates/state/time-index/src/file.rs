@@ -43,24 +43,26 @@ pub enum Write {
 /// start of the process.
 #[derive(Debug)]
 pub struct Journal {
-    head: [u8; HEADER_BYTES],
+    /// The file's header.
+    header: [u8; HEADER_BYTES],
     /// The number of samples that were appended since the last rewrite.
     appended: usize,
     /// Whether the file needs a rewrite. `rewrite_at` is the earliest time for it.
     is_outdated: bool,
     rewrite_at: Duration,
+    /// When an idle member next records that its state is still current.
     idle_sample_at: Duration,
 }
 
 impl Journal {
     /// The journal of a member that starts. Its first write replaces the file.
     pub fn new(cluster: u64, member: u64) -> Journal {
-        let mut head = [0; HEADER_BYTES];
-        head[..8].copy_from_slice(FORMAT);
-        head[8..16].copy_from_slice(&cluster.to_le_bytes());
-        head[16..].copy_from_slice(&member.to_le_bytes());
+        let mut header = [0; HEADER_BYTES];
+        header[..8].copy_from_slice(FORMAT);
+        header[8..16].copy_from_slice(&cluster.to_le_bytes());
+        header[16..].copy_from_slice(&member.to_le_bytes());
         Journal {
-            head,
+            header,
             appended: 0,
             is_outdated: true,
             rewrite_at: Duration::ZERO,
@@ -71,7 +73,8 @@ impl Journal {
     /// Loads the samples in `bytes`, the file from before a restart. `last` is the index of the last entry in
     /// the log. Returns false if the file is damaged.
     pub fn restore(&self, time_index: &TimeIndex, bytes: &[u8], last: u64) -> bool {
-        let mut samples = bytes.strip_prefix(&self.head).map_or_else(Vec::new, |samples| read(samples, last));
+        let mut samples =
+            bytes.strip_prefix(&self.header).map_or_else(Vec::new, |samples| read(samples, last));
         let end = samples.pop();
         // Samples that only repeat an idle state are dropped, because the next sample also shows how long
         // that state was current. The last sample is kept.
@@ -81,9 +84,10 @@ impl Journal {
         let mut map = time_index.map.lock();
         map.replace(samples);
         let mut recorder = time_index.recorder.lock();
+        // The recorder continues from the last sample before the restart.
         recorder.recent = Vec::from_iter(end);
         recorder.present.current_at = end.map_or(0, |last| last.moment.time);
-        !is_damaged(bytes, &self.head)
+        !is_damaged(bytes, &self.header)
     }
 
     /// Schedules a rewrite of the file, not before `time`. Call it when samples were received from another
@@ -108,6 +112,7 @@ impl Journal {
     pub fn next_write(&mut self, time_index: &TimeIndex, now: Duration, current_second: i64) -> Write {
         let mut map = time_index.map.lock();
         let mut recorder = time_index.recorder.lock();
+        // `open` is the sample of the current second, which stays unsaved.
         let open = recorder.unsaved.pop_if(|last| last.moment.time == current_second);
         let mut samples = std::mem::replace(&mut recorder.unsaved, Vec::from_iter(open));
         let recent = recorder.take_recent();
@@ -128,9 +133,10 @@ impl Journal {
         if is_whole {
             (self.appended, self.is_outdated) = (0, false);
             self.rewrite_at = now.saturating_add(REWRITE_PAUSE * samples.len() as u32);
-            return Write::Replace([&self.head[..], &encode_all(&samples)].concat());
+            return Write::Replace([&self.header[..], &encode_all(&samples)].concat());
         }
         self.appended += samples.len();
+        // After as many appended samples as the map keeps in all, a rewrite shrinks the file.
         self.is_outdated |= self.appended > KEPT;
         Write::Append(encode_all(&samples))
     }
@@ -138,11 +144,11 @@ impl Journal {
 
 /// Whether the file is damaged in a way that no crash explains. A crash may truncate the samples, or leave
 /// zeros at the end.
-fn is_damaged(bytes: &[u8], head: &[u8; HEADER_BYTES]) -> bool {
+fn is_damaged(bytes: &[u8], header: &[u8; HEADER_BYTES]) -> bool {
     let Some((found, samples)) = bytes.split_at_checked(HEADER_BYTES) else { return true };
     // The IDs in the header have no checksum. The file of another member or cluster differs in nearly all
     // bytes of an ID, so a difference in only a few bytes is corruption.
-    let differences = found.iter().zip(head).filter(|(found, expected)| found != expected).count();
+    let differences = found.iter().zip(header).filter(|(found, expected)| found != expected).count();
     let written = samples.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     !found.starts_with(FORMAT)
         || (1..=4).contains(&differences)
@@ -226,20 +232,20 @@ mod tests {
 
     #[test]
     fn flipped_bits_are_damage_but_a_torn_end_is_not() {
-        let mut head = [7; HEADER_BYTES];
-        head[..8].copy_from_slice(FORMAT);
-        let bytes = [&head[..], &encode(&sample(100, 1)), &encode(&sample(101, 2))].concat();
+        let mut header = [7; HEADER_BYTES];
+        header[..8].copy_from_slice(FORMAT);
+        let bytes = [&header[..], &encode(&sample(100, 1)), &encode(&sample(101, 2))].concat();
         for bit in 0..8 * bytes.len() {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(is_damaged(&flipped, &head), "bit {bit}");
+            assert!(is_damaged(&flipped, &header), "bit {bit}");
         }
         for cut in HEADER_BYTES..=bytes.len() {
-            assert!(!is_damaged(&bytes[..cut], &head), "cut at {cut}");
-            assert!(!is_damaged(&[&bytes[..cut], &[0; 100]].concat(), &head), "zeros from {cut}");
+            assert!(!is_damaged(&bytes[..cut], &header), "cut at {cut}");
+            assert!(!is_damaged(&[&bytes[..cut], &[0; 100]].concat(), &header), "zeros from {cut}");
         }
-        head[16..].fill(9);
-        assert!(!is_damaged(&bytes, &head), "the file of another member");
+        header[16..].fill(9);
+        assert!(!is_damaged(&bytes, &header), "the file of another member");
     }
 
     #[test]

@@ -10,6 +10,11 @@
 //! them (`sharing`). So are the times that `clock` finds unreliable. A time is *observed* if a member was
 //! running and up to date then. It is *inferred* if it lies in a gap with the same revision at both ends.
 //!
+//! A *span* is the seconds in which one state was current, and a *period* joins consecutive spans. A sample
+//! is *continuous* if no gap precedes it, and its `since` is the earliest time at which its entries can have
+//! been written. `current_at` is the last time at which the newest sample was known to be current. Times are
+//! uncertain by up to [`RESOLUTION`] seconds.
+//!
 //! Old samples are merged, or *thinned* (`map`), and their times are then rounded down. Retention periods
 //! never compare a sample with the clock: they count *uptime*, the seconds that were observed. Downtime and
 //! jumps of the clock are gaps, so they age nothing.
@@ -91,6 +96,8 @@ impl TimeIndex {
     /// Resumes sampling: at `time`, this member has applied everything that was written before.
     pub fn catch_up(&self, time: i64) {
         let mut recorder = self.recorder.lock();
+        // Here and below, `read_clock` is false if the clock has jumped or the member may lag. After a
+        // suspension, even an unchanged state is sampled, which ends the gap.
         if recorder.read_clock(time) {
             let was_behind = std::mem::take(&mut recorder.present.is_behind);
             recorder.record(time, was_behind);
@@ -159,6 +166,7 @@ impl TimeIndex {
         let map = self.map();
         let next = map.samples().get(map.samples().partition_point(|sample| sample.moment.index < index));
         let next = next.map(|sample| sample.moment).filter(|next| next.index < upto.index).unwrap_or(upto);
+        // The recorder knows the revision after each recent entry, which may be nearer than the next sample.
         match self.recorder.lock().revisions.first_from(index) {
             Some((index, revision)) if index < next.index => Moment { index, revision, ..next },
             _ => next,

@@ -30,6 +30,7 @@ pub struct Found {
 
 #[derive(Debug, Default)]
 pub(crate) struct Map {
+    /// The member's newest state, and until when it is known to be current.
     pub present: Present,
     /// The samples, in log order. Their indexes never decrease, but their times can.
     samples: Vec<Sample>,
@@ -46,7 +47,7 @@ impl Map {
         &self.samples
     }
 
-    /// Adds what [`crate::recorder::Recorder::take_recent`] has returned.
+    /// Adds the recorder's recent samples. The first of them is the map's own last sample, possibly updated.
     pub(crate) fn update(&mut self, (recent, present): (Vec<Sample>, Present)) {
         self.present = present;
         let mut recent = recent.into_iter();
@@ -86,7 +87,7 @@ impl Map {
         }
     }
 
-    /// See [`crate::TimeIndex::revision_ago`].
+    /// The newest sampled revision since which at least `seconds` of uptime have passed.
     pub(crate) fn revision_ago(&self, seconds: i64) -> Option<i64> {
         let idle = self.present.current_at - self.samples.last()?.moment.time;
         let then = self.uptimes.last()?.saturating_add(idle).saturating_sub(seconds);
@@ -97,9 +98,11 @@ impl Map {
         Some(self.samples[at].moment.revision)
     }
 
-    /// See [`crate::TimeIndex::at`].
+    /// The state at the beginning of the second `time`. The error has the nearest known times before and
+    /// after it.
     pub(crate) fn at(&self, time: i64) -> Result<Found, (Option<i64>, Option<i64>)> {
         let history = self.clock_history();
+        // A sample's state is current from the second after its timestamp.
         let starts = || self.samples.iter().map(|sample| sample.moment.time + 1);
         if let Some((from, until)) = history.unreliable(time) {
             return Err((starts().any(|start| start < from).then_some(from - 1), Some(until + 1)));
@@ -109,6 +112,8 @@ impl Map {
             self.samples[*at].moment.time < time
                 && self.samples.get(at + 1).is_none_or(|next| time <= next.moment.time.max(next.since))
         });
+        // An observed span wins at once. `inferred` is the fallback from a gap without writes, and
+        // `known_until` the last observed second before `time`, for the error.
         let mut inferred = None;
         let mut known_until = None;
         for at in around {
@@ -136,7 +141,7 @@ impl Map {
         })
     }
 
-    /// See [`crate::TimeIndex::written`].
+    /// When a revision was written; none if that is not known to about a minute.
     pub(crate) fn written(&mut self, revision: i64) -> Option<i64> {
         let Present { current_at: now, is_behind, .. } = self.present;
         let at = self.samples.partition_point(|sample| sample.moment.revision < revision);
@@ -148,6 +153,8 @@ impl Map {
         // The analysis of the clock is cached, because a caller queries many revisions in a row.
         let cached = self.history.take().filter(|(at, _)| *at == now);
         let history = cached.map_or_else(|| self.clock_history(), |(_, known)| known);
+        // The sample's time is accurate enough if the sample covers little time, or ends at this very
+        // revision.
         let is_near = sample.uncertainty() <= ABOUT_A_MINUTE || sample.moment.revision == revision;
         let is_known = sample.is_continuous() && is_near && history.unreliable(sample.moment.time).is_none();
         self.history = Some((now, history));
@@ -188,6 +195,7 @@ impl Map {
 fn thin(samples: &mut Vec<Sample>) {
     let tiers = if planted::is("old-times-are-dropped") { &TIERS[..1] } else { &TIERS };
     for &(newest, seconds) in tiers {
+        // Counts down the samples that are old enough for this tier.
         let mut older = samples.len().saturating_sub(newest);
         samples.dedup_by(|sample, last| {
             older = older.saturating_sub(1);

@@ -27,6 +27,7 @@ pub(crate) struct Present {
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     pub present: Present,
+    /// The revision after each recently applied entry.
     pub revisions: Revisions,
     /// The last sample that the map has, which may have changed since, and the samples after it.
     pub recent: Vec<Sample>,
@@ -55,6 +56,8 @@ impl Recorder {
             return false;
         }
         self.present.is_behind |= !is_steady || went_back;
+        // A reading that is late by one second is skipped. One that is further back shows a wrong clock, and
+        // may be recorded.
         is_steady && (went_back || time >= self.present.current_at)
     }
 
@@ -80,6 +83,7 @@ impl Recorder {
                 }
             }
             Some(last) if last.moment.index == index && !even_if_unchanged => {}
+            // No entry has been applied yet.
             _ if index == 0 => {}
             _ => {
                 let sample = Sample::new(moment, self.present.current_at);

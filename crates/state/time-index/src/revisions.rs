@@ -10,6 +10,7 @@ const RUNS: usize = 1 << 14;
 /// Up to 128 consecutive entries, of which each after the first raises the revision by at most one.
 #[derive(Debug)]
 struct Run {
+    /// The Raft index of the first entry. `last` is that of the last one.
     first: u64,
     /// The revision after the entry `first`.
     revision: i64,
@@ -20,6 +21,7 @@ struct Run {
 
 impl Run {
     fn revision_after(&self, index: u64) -> i64 {
+        // The shift drops the bits of the entries after `index`.
         let upto_index = self.raised << (u64::from(u128::BITS) - 1 - (index - self.first));
         self.revision + i64::from(upto_index.count_ones())
     }
@@ -33,6 +35,7 @@ impl Revisions {
     /// Records the revision after an entry.
     pub(crate) fn record(&mut self, index: u64, revision: i64) {
         if let Some(run) = self.0.back_mut() {
+            // Matches on how far the index and the revision have advanced since the last recorded entry.
             match (index.checked_sub(run.last), revision - run.revision_after(run.last)) {
                 (Some(0), 0) => return,
                 (Some(1), step @ (0 | 1)) if index - run.first < u128::BITS.into() => {

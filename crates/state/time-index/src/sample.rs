@@ -111,6 +111,7 @@ impl Sample {
         let observed = self.span(if next.is_merged { next.since } else { next.observed_until() });
         let inferred = Span { from: observed.until + 1, until: end, is_inferred: true, ..observed };
         let is_unchanged = next.moment.revision == self.moment.revision;
+        // There is no observed span if the next sample lies in the same second.
         let observed = (observed.from <= end.max(next.since)).then_some(observed);
         observed.into_iter().chain((is_unchanged && inferred.from <= end).then_some(inferred))
     }

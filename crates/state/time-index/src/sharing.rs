@@ -1,8 +1,8 @@
 //! Fills the gaps in one member's map from the map of another member with the same log, so that times survive
 //! the member that observed them.
 //!
-//! A gap lies before a sample: before the first sample, or before one that follows an absence. What a member
-//! has observed itself is never changed.
+//! A gap lies before a sample: before the first sample, or before one that follows a time without data. What
+//! a member has observed itself is never changed.
 
 use crate::sample::{Moment, RESOLUTION, Sample};
 use crate::{TimeIndex, file};
@@ -26,6 +26,7 @@ impl TimeIndex {
         let mut map = self.map();
         let mut merged = Vec::with_capacity(map.samples().len());
         for &own in map.samples() {
+            // The number of samples before this gap is filled, so that the filling can be undone.
             let known = merged.len();
             let mut since = if own.ends_gap() { fill(&mut merged, own, &theirs) } else { own.since };
             // If this member has already observed the gap's seconds, a jump of its clock caused the gap.
@@ -57,9 +58,11 @@ fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
     let mut last = merged.last().map(|sample| sample.moment).unwrap_or_default();
     let between = last.index + 1..own.moment.index;
     let position = |index| theirs.partition_point(|sample| sample.moment.index < index);
+    // Their first sample in the gap must not contradict the last one here, as it would with a wrong clock.
     if theirs.get(position(between.start)).is_some_and(|next| !precedes(last, next.moment)) {
         return own.since;
     }
+    // The time up to which the gap is filled so far.
     let mut known_until = own.since;
     for at in position(last.index)..theirs.len().min(position(own.moment.index + 1) + 1) {
         let sample = theirs[at];

@@ -22,6 +22,7 @@ impl Key {
 #[derive(Debug)]
 pub(crate) struct Arena<T> {
     slots: Vec<Slot<T>>,
+    /// The positions of the slots that have no value.
     free: Vec<u32>,
     len: usize,
 }

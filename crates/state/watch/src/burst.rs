@@ -36,6 +36,7 @@ impl Hub {
     /// Begins or extends the burst of a stream whose progress request gets its response at `revision` or
     /// later.
     pub(crate) fn begin_burst(&mut self, stream: Key, revision: i64) {
+        // `notify_watchers` is the number of the stream's watchers with `progress_notify`.
         if self.subs.options.progress_bursts && self.subs.streams[stream].notify_watchers > 0 {
             let pause_ends = self.bursts.get(&stream).map_or(Duration::ZERO, |burst| burst.pause_ends);
             self.bursts.insert(stream, Burst { ends: None, pause_ends, revision });
@@ -64,6 +65,8 @@ impl Hub {
         let next = bursts.values().filter(|burst| burst.revision < self.revision);
         let next = next.map(|burst| burst.pause_ends).min();
         self.bursts = bursts;
+        // While a burst lasts, the hub's thread must be woken for every revision, even one without matching
+        // keys.
         self.update_interest();
         next
     }
@@ -72,9 +75,12 @@ impl Hub {
     /// not reached the hub's revision or the stream cannot accept notifications now.
     fn send_round(&mut self, stream: Key) -> bool {
         let open = &self.subs.streams[stream];
+        // A stream accepts none while it has a backlog, or has reported a higher revision in another
+        // response.
         if !open.accepts_notifications(self.revision) {
             return false;
         }
+        // `flatten` skips the IDs of watchers that a compaction has canceled.
         let watchers = open.watchers.values().flatten().copied();
         let (ready, behind): (Vec<Key>, Vec<Key>) = watchers
             .filter(|&watcher| self.subs.watchers[watcher].request.progress_notify)

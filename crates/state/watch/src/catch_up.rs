@@ -22,6 +22,7 @@ impl Hub {
     /// When history cannot be read. Nothing has changed then, and the step can be repeated.
     pub(crate) fn catch_up(&mut self, stream: Key, history: &dyn History) -> Result<(), HistoryError> {
         self.subs.cancel_compacted(stream, history.compact_revision());
+        // `pick` alternates between the group that is furthest behind and the one that is closest to synced.
         if let Some(group) = self.subs.streams[stream].unsynced.pick() {
             self.advance(stream, group, history)?;
         }
@@ -29,6 +30,8 @@ impl Hub {
         Ok(())
     }
 
+    /// Reads the next revisions for the group `key`, and queues their events or defers the step to the
+    /// caller.
     fn advance(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<(), HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
         let chunk = match self.find_by_index(stream, key, history) {
@@ -38,6 +41,7 @@ impl Hub {
         };
         match chunk {
             Ok(chunk) if chunk.next > from => self.subs.finish_step(stream, key, &chunk, self.revision),
+            // No revision was read, because the first one exceeds the stream's memory limit for a step.
             Ok(_) if self.subs.streams[stream].step_limit.is_some() => {
                 self.subs.streams[stream].deferred = Some((key, Reason::Long));
             }
@@ -67,6 +71,8 @@ impl Hub {
         let stream = &self.subs.streams[stream];
         let options = &self.subs.options;
         let group = &stream.unsynced.groups[key];
+        // `step_keys` limits the keys that a step may visit in the index, and each watcher costs at least
+        // one.
         if group.members.len() > options.step_keys {
             return Ok(None);
         }
@@ -79,6 +85,7 @@ impl Hub {
     /// merged into it first.
     fn scan(&mut self, stream: Key, key: Key, history: &dyn History) -> Result<Chunk, HistoryError> {
         let from = self.subs.streams[stream].unsynced.groups[key].position;
+        // `span` is the number of revisions that a step requests.
         let to = self.revision.min(from.saturating_add(self.span - 1));
         self.subs.merge_between(stream, key, from, to);
 
@@ -119,6 +126,7 @@ impl Subscriptions {
         if chunk.next > revision {
             let Some(done) = self.streams[stream].unsynced.remove(key) else { return };
             let watchers = Vec::from_iter(done.members.watchers());
+            // The group's registry is freed before the registry of synced watchers grows.
             drop(done);
             for watcher in watchers {
                 let state = &mut self.watchers[watcher];

@@ -29,6 +29,7 @@ pub struct DeferredStep {
     revision: i64,
     newest: i64,
     ranges: Vec<KeyRange>,
+    /// The most changed keys for which the index is used instead of a scan of all rows.
     step_keys: usize,
 }
 
@@ -51,6 +52,7 @@ impl DeferredStep {
         let ranges = Vec::from_iter(&self.ranges);
         let from = self.revision;
         let to = self.newest;
+        // The changes are found through the index if the keys seldom change, and otherwise by a scan.
         let chunk = match history.rare_events(&ranges, from..=to, max_memory, self.step_keys) {
             Ok(Some(chunk)) => Ok(chunk),
             Ok(None) => {
@@ -91,6 +93,7 @@ impl DeferredStep {
         }
     }
 
+    /// A registry of the step's ranges, which serves only to test whether a key is in any of them.
     fn watched(&self) -> Registry {
         let mut watched = Registry::default();
         for range in &self.ranges {

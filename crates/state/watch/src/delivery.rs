@@ -42,6 +42,7 @@ pub(crate) struct Delivery {
     /// listed events without them.
     plain_sums: OnceLock<Sums>,
     with_previous: OnceLock<WithPrevious>,
+    /// The cached result of [`Delivery::revisions`].
     revisions: OnceLock<Box<[Arc<Delivery>]>>,
 }
 
@@ -76,6 +77,7 @@ impl Delivery {
         let mut weight = listed.chain(events.packed().map(mvcc::Deletions::bytes)).sum();
         let mut revision_count = 1;
         if first < last {
+            // `starts` yields the position of the first event of each revision.
             let after = |at: &usize| Some(events.before(events.revision(*at).main + 1));
             let starts = std::iter::successors(Some(0), |at| after(at).filter(|next| *next < events.len()));
             revision_count = starts.count();
@@ -105,6 +107,8 @@ impl Delivery {
         max_events: usize,
     ) -> Vec<Arc<Delivery>> {
         let mut deliveries = Vec::new();
+        // `whole` collects the complete revisions of the next delivery, and `revision` the events of the
+        // current revision.
         let mut whole = Events::default();
         let mut whole_bytes = 0;
         let mut revision = Events::default();

@@ -20,6 +20,7 @@ enum Source<'a> {
 impl<'a> EventKeys<'a> {
     pub(crate) fn encoded(pieces: &'a [Bytes], events: usize) -> Self {
         let mut cursor = Cursor { current: &[], rest: pieces };
+        // Loads the first piece that is not empty.
         cursor.advance(0);
         EventKeys(Source::Encoded(cursor, events))
     }
@@ -48,6 +49,7 @@ impl Iterator for EventKeys<'_> {
                 let length = cursor.enter_field()?;
                 let mut event = *cursor;
                 cursor.advance(length);
+                // Only a deletion has a type field, since protobuf omits the default, which is a put.
                 if event.current.first() == Some(&BodyWriter::TYPE_DELETE[0]) {
                     event.advance(BodyWriter::TYPE_DELETE.len());
                 }

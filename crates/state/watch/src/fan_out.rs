@@ -1,4 +1,7 @@
 //! Adds the events of a batch to the queues of the watchers.
+//!
+//! A watcher is *evicted* if its stream has no room for further events: it becomes unsynced, and later reads
+//! them from history.
 
 use std::sync::Arc;
 
@@ -27,6 +30,7 @@ impl Hub {
             return;
         }
         self.skip_to(batch.first - 1);
+        // The position of the first event that was not published before.
         let first_new = batch.events.before(self.revision + 1);
         let mut evicted = Vec::new();
         let mut synced = std::mem::take(&mut self.subs.synced);
@@ -130,6 +134,8 @@ impl Subscriptions {
         if in_sync && !has_room(stream, delivery, streams, &self.counts, &self.options) {
             return false;
         }
+        // The position orders these events among the stream's responses. Published events go by their
+        // revision. Events from history follow all published ones that are queued, so that they delay none.
         let mut position = Position { barriers: stream.barriers, revision: stream.last_published + 1 };
         if in_sync {
             position.revision = delivery.first;
@@ -141,6 +147,7 @@ impl Subscriptions {
             assert!(before < first, "a watcher gets revision {first} after revision {before}");
         }
         match watcher.queue.back() {
+            // A watcher whose queue was empty has no turn yet.
             None => stream.turns.add(position, key),
             // Planted: new events are sent with events that were queued before a progress response.
             Some(last) if planted::is("events-join-ahead-of-progress") => {
@@ -157,6 +164,7 @@ impl Subscriptions {
         watcher.queue.push_back(queued);
         self.counts.pending_bytes += PLACE_BYTES;
         self.counts.pending_events += delivery.events.len();
+        // Reports once to the hub's caller that the stream has something to send.
         if !stream.is_woken {
             stream.is_woken = true;
             self.woken.push(StreamId(watcher.stream));
@@ -175,6 +183,7 @@ fn has_room(
     options: &Options,
 ) -> bool {
     let memory = &stream.memory;
+    // Once the hub as a whole is over its limit, each stream may hold only a small share.
     let limit = match counts.pending_bytes < options.hub_bytes {
         true => options.stream_bytes,
         false => options.stream_bytes.min(options.min_stream_bytes).min(options.hub_bytes / streams),

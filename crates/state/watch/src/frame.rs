@@ -197,6 +197,7 @@ impl Prefix {
         prefix.number(tag::REVISION, revision as u64);
         prefix.number(tag::RAFT_TERM, identity.raft_term);
         prefix.number(tag::LEADER_ID, identity.leader_id);
+        // The first two bytes were left free for the header's tag and length, which is known only now.
         prefix.bytes[0] = tag::HEADER;
         prefix.bytes[1] = prefix.len - 2;
         prefix.number(tag::WATCH_ID, watch_id as u64);
@@ -261,6 +262,7 @@ impl Body {
         let pair = |at: usize| previous.and_then(|pairs| pairs[at].as_ref());
         let records =
             events.iter().enumerate().flat_map(|(at, event)| [Some(&event.record), pair(at)]).flatten();
+        // 16 bytes are allowed for the tags and lengths around each record.
         let copied =
             records.map(|record| 16 + if record.len() < BodyWriter::OWN_PIECE { record.len() } else { 0 });
         let mut writer = BodyWriter::with_capacity(copied.sum());
@@ -308,11 +310,13 @@ impl Body {
 #[derive(Debug, Default)]
 pub(crate) struct BodyWriter {
     pieces: Vec<Bytes>,
+    /// The piece that is being filled.
     open: BytesMut,
 }
 
 impl BodyWriter {
     const OWN_PIECE: usize = 4 << 10;
+    /// The tag of `WatchResponse.events`. The next three constants encode the fields of `mvccpb.Event`.
     const EVENTS: u8 = 0x5a;
     pub(crate) const TYPE_DELETE: [u8; 2] = [0x08, 0x01];
     const KV: u8 = 0x12;

@@ -50,11 +50,13 @@ pub struct Hub {
     pub(crate) subs: Subscriptions,
     /// The last revision that was published here.
     pub(crate) revision: i64,
+    /// The time of the last [`Hub::tick`].
     pub(crate) now: Duration,
     /// The number of revisions that the next step through history reads.
     pub(crate) span: i64,
     /// The streams whose progress requests still wait for a response.
     pub(crate) awaiting_progress: BTreeSet<Key>,
+    /// The streams that get extra progress notifications for a short time after a progress request.
     pub(crate) bursts: BTreeMap<Key, Burst>,
 }
 
@@ -91,7 +93,8 @@ impl Hub {
         &self.subs.interest
     }
 
-    /// Updates the [`Interest`]. Call it whenever a stream begins or ceases to wait for progress.
+    /// Updates whether the hub must be woken for every revision ([`Interest`]). Call it whenever a stream
+    /// begins or ceases to wait for progress.
     pub(crate) fn update_interest(&self) {
         self.subs.interest.set_wants_every_revision(self.has_bursts() || !self.awaiting_progress.is_empty());
     }
@@ -132,6 +135,7 @@ impl Hub {
         for _ in 0..most {
             match self.subs.streams.get_mut(stream.0).and_then(|open| open.watchers.pop_last()) {
                 Some((_, Some(watcher))) => self.subs.remove_watcher(watcher),
+                // The ID of a watcher that a compaction has already removed.
                 Some((_, None)) => {}
                 None => return false,
             }
@@ -163,6 +167,8 @@ impl Hub {
             Err(reason) => return self.refuse(stream, reason, current),
         };
         let start = if request.start_revision == 0 { current + 1 } else { request.start_revision };
+        // The lowest revision that a progress response may report to this watcher. Until the hub has reached
+        // it, the stream's progress requests wait.
         let floor = if request.start_revision == 0 { current } else { start.max(current) };
         if floor > self.revision {
             open.progress_requests.add_floor(floor);
@@ -208,6 +214,7 @@ impl Hub {
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64, current_revision: i64) {
         let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let Some(watcher) = open.watchers.remove(&watch_id) else { return };
+        // Frames that are built but not sent are dropped too, except those that complete a begun response.
         open.drop_fragments(watch_id);
         if let Some(watcher) = watcher {
             self.subs.remove_watcher(watcher);
@@ -279,6 +286,7 @@ impl Hub {
     pub(crate) fn interval(&self, stream: Key) -> Duration {
         let interval = self.subs.options.progress_interval;
         let tenth = u64::try_from(interval.as_nanos() / 10).unwrap_or(u64::MAX).max(1);
+        // `mix` is a hash function, so the jitter is repeatable.
         interval + Duration::from_nanos(mix(self.subs.options.seed ^ mix(stream.number())) % tenth)
     }
 }

@@ -21,6 +21,7 @@ impl Hub {
         let mut watchers = open.watchers.range(from..);
         for key in watchers.by_ref().take(most).filter_map(|(_, key)| *key) {
             let watcher = &self.subs.watchers[key];
+            // The next revision that an unsynced watcher will read from history.
             let in_history = match watcher.sync {
                 SyncState::Unsynced { group, .. } => Some(open.unsynced.groups[group].position),
                 SyncState::Synced(_) | SyncState::Unregistered => None,

@@ -2,8 +2,8 @@
 //!
 //! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all
 //! their threads would cost more than the write. So the thread that applies entries calls
-//! [`Interest::wants`], and leaves a batch that is not wanted in the mailbox until the hub's thread wakes for
-//! another reason.
+//! [`Interest::wants`], and leaves a batch that is not wanted in the hub's mailbox (its queue of incoming
+//! batches) until the hub's thread wakes for another reason.
 //!
 //! The summary is a counting Bloom filter of the prefixes of the watched ranges. It can have false positives,
 //! but never misses a batch that matches a watcher.
@@ -80,6 +80,7 @@ impl Interest {
         }
     }
 
+    /// Whether some prefix of `key` may be watched. Only the prefix lengths that are in use are looked up.
     fn may_match(&self, key: &[u8]) -> bool {
         let mut lengths = self.lengths.load(Relaxed);
         let mut state = SEED;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use crate::mix::mix;
 
+/// The position that stands for no node.
 const NIL: u32 = u32::MAX;
 
 /// A map from ranges `[start, end)` to `V`. An end of `None` is above all keys.
@@ -20,6 +21,7 @@ pub(crate) struct Intervals<V> {
     nodes: Vec<Node<V>>,
     free: Vec<u32>,
     root: u32,
+    /// The number of nodes ever created, whose hash is the newest node's priority.
     inserted: u64,
 }
 
@@ -67,7 +69,7 @@ impl<V: Default> Intervals<V> {
         let found = match self.find(start, end) {
             Some(found) => found,
             None => {
-                let node = self.make(start.clone(), end.cloned());
+                let node = self.allocate(start.clone(), end.cloned());
                 self.root = self.insert(self.root, node);
                 node
             }
@@ -77,7 +79,7 @@ impl<V: Default> Intervals<V> {
 
     /// Removes exactly this range.
     pub(crate) fn remove(&mut self, start: &Bytes, end: Option<&Bytes>) {
-        self.root = self.cut(self.root, start, end);
+        self.root = self.remove_from(self.root, start, end);
     }
 
     /// Calls `hit` with the value of every range that contains `key`, in order, until it returns false.
@@ -115,7 +117,8 @@ impl<V: Default> Intervals<V> {
         None
     }
 
-    fn make(&mut self, start: Bytes, end: Option<Bytes>) -> u32 {
+    /// Allocates a node that is not linked into the tree yet, and returns its position.
+    fn allocate(&mut self, start: Bytes, end: Option<Bytes>) -> u32 {
         self.inserted += 1;
         let priority = mix(self.inserted);
         let max_end = end.clone();
@@ -132,6 +135,7 @@ impl<V: Default> Intervals<V> {
         }
     }
 
+    /// Inserts the node `new` into the subtree `at`, and returns the subtree's new root.
     fn insert(&mut self, at: u32, new: u32) -> u32 {
         if at == NIL {
             return new;
@@ -146,6 +150,7 @@ impl<V: Default> Intervals<V> {
             return new;
         }
         let node = &self.nodes[new as usize];
+        // Whether the node `at` sorts before the new one, which then belongs to its right.
         let below = self.nodes[at as usize].order(&node.start, node.end.as_ref()) == Ordering::Less;
         let side = if below { self.nodes[at as usize].right } else { self.nodes[at as usize].left };
         let side = self.insert(side, new);
@@ -173,7 +178,8 @@ impl<V: Default> Intervals<V> {
         }
     }
 
-    fn cut(&mut self, at: u32, start: &Bytes, end: Option<&Bytes>) -> u32 {
+    /// Removes a range from the subtree `at`, and returns the subtree's new root.
+    fn remove_from(&mut self, at: u32, start: &Bytes, end: Option<&Bytes>) -> u32 {
         let Some(node) = self.nodes.get(at as usize) else { return NIL };
         match node.order(start, end) {
             Ordering::Equal => {
@@ -183,11 +189,11 @@ impl<V: Default> Intervals<V> {
                 return self.join(left, right);
             }
             Ordering::Less => {
-                let right = self.cut(node.right, start, end);
+                let right = self.remove_from(node.right, start, end);
                 self.nodes[at as usize].right = right;
             }
             Ordering::Greater => {
-                let left = self.cut(node.left, start, end);
+                let left = self.remove_from(node.left, start, end);
                 self.nodes[at as usize].left = left;
             }
         }
@@ -195,6 +201,7 @@ impl<V: Default> Intervals<V> {
         at
     }
 
+    /// Joins two subtrees, of which `left` has the lower ranges, and returns the new root.
     fn join(&mut self, left: u32, right: u32) -> u32 {
         if left == NIL || right == NIL {
             return if left == NIL { right } else { left };

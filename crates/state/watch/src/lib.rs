@@ -25,7 +25,8 @@
 //!   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The groups
 //!   that match the same events get one delivery, which the queues of all their members share and which is
 //!   encoded once, when it is first sent. Each watcher only adds an entry in a queue and a prefix of some
-//!   thirty bytes. * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has
+//!   thirty bytes.
+//! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has
 //!   nothing else to send. Watchers of one stream at the same position read together. The number of rows per
 //!   step is limited, so that half a million revisions block the thread for many short periods and not for
 //!   one long one. The events of keys that seldom change are found by the index instead, without reading
@@ -57,14 +58,26 @@
 //! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns with a
 //! batch each, and the confirmation of a new watcher waits for none of them.
 //!
-//! # Progress A stream sends its responses in order. A progress response is queued when all watchers that it covers are synced, and is therefore sent after all their events. Until then the request waits for the step that syncs the last of them, even if that finds no events.
+//! # Progress
+//!
+//! A stream sends its responses in order. A progress response is queued when all watchers that it covers are
+//! synced, and is therefore sent after all their events. Until then the request waits for the step that syncs
+//! the last of them, even if that finds no events.
 //!
 //! # Terms
 //!
 //! - A *pair* is an encoded `mvccpb.KeyValue`. An event's *previous pair* is the one that it replaced
 //!   (`prev_kv`).
 //! - A *delivery* is a list of events that the queues of several watchers share.
-//! - A *frame* is one encoded `WatchResponse`.
+//! - A *frame* is one encoded `WatchResponse`. Its *prefix* has the header and the flags, and its *body* has
+//!   the events. *Long* events are too large to be encoded at once, and are encoded piece by piece while they
+//!   are sent.
+//! - A *registry* is a set of watchers that finds those matching a key. The hub has one for its synced
+//!   watchers, and one for each *group* of unsynced watchers that need the same revision next.
+//! - A *turn* is a watcher's entry in the order in which its stream sends. A response without events is a
+//!   *barrier*: events that were queued before and after it are never sent in one response.
+//! - `subs` is the hub's tables of streams and watchers. A `Key` is a handle into such a table, not a key of
+//!   the store. `open` names the state of an open stream.
 //! - *Packed* events are a long run of deletions in `mvcc`'s compact form. All other events are *listed*.
 //! - `planted::is` enables a deliberate bug, in test builds only, to prove that the tests detect it.
 //!

@@ -41,6 +41,8 @@ impl Measurement {
         if queued.delivery.events.len() <= MANY_EVENTS {
             return None;
         }
+        // The events of the next response: the whole delivery, or only its next revision if the stream keeps
+        // up.
         let delivery = queued.parts(open.is_behind).first()?;
         if delivery.events.len() <= MANY_EVENTS {
             return None;
@@ -107,6 +109,7 @@ impl LongEvents {
         positions.map(|at| self.element_len(at)).sum()
     }
 
+    /// The encoded size of all events of the delivery before position `at`.
     fn size_before(&self, sums: &[usize], at: usize) -> usize {
         sums[at / STRIDE] + self.sum(at - at % STRIDE..at)
     }
@@ -130,10 +133,13 @@ impl LongEvents {
             return self.take_until(fits);
         }
         let first = events.revision(self.left.start).main;
+        // The part ends where the revision of the first event that does not fit begins, but not before the
+        // end of the first revision.
         let end = events.before(events.revision(fits).main.max(first + 1));
         self.take_until(end.min(self.left.end))
     }
 
+    /// The position of the first event that no longer fits into `bytes`, or the end if all fit.
     fn end_within(&self, bytes: usize) -> usize {
         let mut from = self.left.start;
         let mut sum = 0;

@@ -32,12 +32,13 @@ pub struct Options {
     /// Number of frames after which a stream's unsynced watchers get a step, even if the stream always has
     /// something to send.
     pub frames_per_step: usize,
-    /// Number of queued control responses (created, canceled, progress) from which a stream is backed up.
+    /// Number of queued control responses (created, canceled, progress) from which no further requests of a
+    /// stream are read.
     pub control_backlog: usize,
     /// The time between two progress notifications to an idle watcher. Every stream adds up to a tenth of it,
     /// so that streams opened together do not notify together.
     pub progress_interval: Duration,
-    /// Whether a progress request begins a burst of notifications: see
+    /// Whether, for a short time after a progress request, watchers are notified of every new revision: see
     /// [`Hub::send_bursts`](crate::Hub::send_bursts).
     pub progress_bursts: bool,
     /// The seed for the jitter that each stream adds to `progress_interval`.

@@ -19,6 +19,7 @@ impl Hub {
         let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let revision = current_revision.max(self.revision);
         open.progress_requests.add(revision);
+        // For a short time, watchers with `progress_notify` are notified of every new revision.
         self.begin_burst(stream.0, revision);
         self.respond_to_progress(stream.0);
     }
@@ -51,6 +52,7 @@ impl Hub {
 
     fn notify(&mut self, key: Key) {
         let stream = &mut self.subs.streams[key];
+        // False if the stream has a backlog, or has reported a higher revision in another response.
         let accepts_notifications = stream.accepts_notifications(self.revision);
         let mut idle = Vec::new();
         for &watcher in stream.watchers.values().flatten() {
@@ -75,11 +77,14 @@ impl Hub {
     /// Queues the response to those progress requests of a stream that can be satisfied now.
     pub(crate) fn respond_to_progress(&mut self, key: Key) {
         let Some(stream) = self.subs.streams.get_mut(key) else { return };
+        // A stream without watchers gets no progress response.
         if stream.active == 0 {
             stream.progress_requests.clear();
         }
         // Planted: a progress response covers unsynced watchers.
         let in_sync = stream.unsynced.is_empty() || planted::is("progress-overtakes");
+        // `control_revision` is the highest revision that a `created` or `canceled` response has reported,
+        // and progress must not report less. `times` is the number of requests that get their response now.
         let times = if in_sync && stream.control_revision <= self.revision {
             stream.progress_requests.take(self.revision)
         } else {
@@ -90,6 +95,7 @@ impl Hub {
         } else {
             self.awaiting_progress.insert(key);
         }
+        // While a request waits, the hub's thread must be woken for every revision.
         self.update_interest();
         if times > 0 {
             self.subs.push(key, Item::Progress { revision: self.revision, times });

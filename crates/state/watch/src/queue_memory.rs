@@ -33,15 +33,17 @@ pub(crate) struct QueueMemory {
 struct Entry {
     /// The delivery's address, which identifies it while a queue holds it.
     address: usize,
+    /// The delivery's own memory, in bytes.
     weight: usize,
-    deliveries: u32,
+    /// The number of references: the queues of this stream that hold the delivery.
+    references: u32,
 }
 
 impl QueueMemory {
     /// Whether `delivery` was added last, so that another reference adds no weight.
     pub(crate) fn is_last(&self, delivery: &Arc<Delivery>) -> bool {
         let address = Arc::as_ptr(delivery) as usize;
-        self.entries.back().is_some_and(|last| last.address == address && last.deliveries > 0)
+        self.entries.back().is_some_and(|last| last.address == address && last.references > 0)
     }
 
     /// Adds a reference to `delivery` from one more watcher's queue. Returns the number of its entry.
@@ -51,10 +53,10 @@ impl QueueMemory {
             let address = Arc::as_ptr(delivery) as usize;
             let weight = delivery.weight;
             self.bytes += weight;
-            self.entries.push_back(Entry { address, weight, deliveries: 0 });
+            self.entries.push_back(Entry { address, weight, references: 0 });
         }
         if let Some(last) = self.entries.back_mut() {
-            last.deliveries += 1;
+            last.references += 1;
         }
         self.removed + self.entries.len() as u64 - 1
     }
@@ -64,12 +66,12 @@ impl QueueMemory {
     pub(crate) fn release(&mut self, queued: QueuedDelivery) -> usize {
         self.bytes -= PLACE_BYTES;
         let entry = &mut self.entries[(queued.entry - self.removed) as usize];
-        entry.deliveries -= 1;
-        if entry.deliveries == 0 {
+        entry.references -= 1;
+        if entry.references == 0 {
             assert!(self.bytes >= entry.weight, "{} bytes released of {}", entry.weight, self.bytes);
             self.bytes -= entry.weight;
         }
-        while self.entries.front().is_some_and(|entry| entry.deliveries == 0) {
+        while self.entries.front().is_some_and(|entry| entry.references == 0) {
             self.entries.pop_front();
             self.removed += 1;
         }

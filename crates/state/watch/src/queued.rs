@@ -9,7 +9,7 @@ use crate::turns::Position;
 #[derive(Debug)]
 pub(crate) struct QueuedDelivery {
     pub(crate) delivery: Arc<Delivery>,
-    /// The position of the first event that is not sent yet.
+    /// Where the first unsent event belongs in the order of the stream's responses.
     pub(crate) position: Position,
     /// The number of the delivery's entry in the stream's [`QueueMemory`](crate::queue_memory::QueueMemory).
     pub(crate) entry: u64,
@@ -31,7 +31,8 @@ impl QueuedDelivery {
         self.sent == 0 && (is_behind || self.responses == 1)
     }
 
-    /// The parts that are left. A stream that keeps up gets a response for each.
+    /// What is left to send: the whole delivery, or one delivery for each remaining revision. A stream that
+    /// keeps up gets a response for each part.
     pub(crate) fn parts(&self, is_behind: bool) -> &[Arc<Delivery>] {
         match self.is_whole(is_behind) {
             true => std::slice::from_ref(&self.delivery),

@@ -74,6 +74,7 @@ pub(crate) struct Registry {
     keys: HashMap<Bytes, Groups, BuildHasherDefault<DefaultHasher>>,
     ranges: Intervals<Groups>,
     groups: Vec<Group>,
+    /// The unused positions in `groups`.
     free: Vec<u32>,
     len: usize,
 }
@@ -140,7 +141,8 @@ impl Registry {
         (group.members, group.hits) = (Vec::new(), Vec::new());
         let kind = group.filters.kind();
         self.free.push(slot);
-        let vacant = |groups: Option<&mut Groups>| {
+        // Clears this group's entry for its range, and returns whether the range has no group left.
+        let clear_entry = |groups: Option<&mut Groups>| {
             groups.is_some_and(|groups| {
                 groups.0[kind] = NO_GROUP;
                 groups.0.iter().all(|&group| group == NO_GROUP)
@@ -148,17 +150,17 @@ impl Registry {
         };
         match &range {
             KeyRange::Key(key) => {
-                if vacant(self.keys.get_mut(key)) {
+                if clear_entry(self.keys.get_mut(key)) {
                     self.keys.remove(key);
                 }
             }
             KeyRange::Range { start, end } => {
-                if vacant(self.ranges.get_mut(start, Some(end))) {
+                if clear_entry(self.ranges.get_mut(start, Some(end))) {
                     self.ranges.remove(start, Some(end));
                 }
             }
             KeyRange::From(start) => {
-                if vacant(self.ranges.get_mut(start, None)) {
+                if clear_entry(self.ranges.get_mut(start, None)) {
                     self.ranges.remove(start, None);
                 }
             }
@@ -168,6 +170,7 @@ impl Registry {
 
     /// Whether any watcher's range contains the key.
     pub(crate) fn matches(&self, key: &[u8]) -> bool {
+        // `stab` visits the ranges that contain the key, and returns false as soon as the callback does.
         self.keys.contains_key(key) || !self.ranges.stab(key, |_| false)
     }
 
@@ -175,6 +178,7 @@ impl Registry {
     /// events, in the order of their first event. Groups with the same events are adjacent.
     pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
+        // The groups that have matched at least one event.
         let mut touched = Vec::new();
         let mut position = from;
         for span in events.spans(from..events.len()) {
@@ -191,7 +195,7 @@ impl Registry {
                     }
                 }
                 _ => (position..position + count).for_each(|at| {
-                    let mut claim = |found: &Groups| {
+                    let mut record_hit = |found: &Groups| {
                         for &group in found.0.iter().filter(|&&group| group != NO_GROUP) {
                             touched
                                 .extend(groups[group as usize].hit(tombstone, at..at + 1).then_some(group));
@@ -200,9 +204,9 @@ impl Registry {
                     };
                     let key = events.key(at);
                     if let Some(found) = keys.get(&key[..]) {
-                        claim(found);
+                        record_hit(found);
                     }
-                    ranges.stab(&key, claim);
+                    ranges.stab(&key, record_hit);
                 }),
             }
             position += count;

@@ -40,11 +40,13 @@ impl Responder<'_> {
         let mut body = Body::Empty;
         let mut bytes = 0;
         let mut events = 0;
+        // The revision for the response's header.
         let mut header = 0;
         let mut taken = 0;
         for delivery in deliveries.clone() {
             let more = match encoded(delivery) {
                 Ok(Encoded::Body(more, _)) => more,
+                // A long or unreadable delivery is left to the next response, where it comes first.
                 _ if taken > 0 => break,
                 Ok(Encoded::Long(long)) => {
                     *rest = self.split_long(delivery, long);
@@ -96,6 +98,8 @@ impl Responder<'_> {
                 frames.push_back(whole);
                 continue;
             }
+            // The bytes for the events of a fragment, which must stay strictly below the limit with its
+            // prefix.
             let room = self.options.fragment_bytes.saturating_sub(prefix.fragment().as_ref().len() + 1);
             while part.events() > 0 {
                 let fragment = part.take_events(room);
@@ -113,6 +117,7 @@ struct Split {
     prefix: Prefix,
     watch_id: i64,
     limit: usize,
+    /// The encoded size of the part that is being built, in bytes. `events` counts its events.
     size: usize,
     events: usize,
     writer: BodyWriter,

@@ -36,6 +36,8 @@ impl Hub {
         if open.unsynced.is_empty() || !open.fragments.is_empty() {
             return false;
         }
+        // An idle stream reads history at once. A busy one does so after a number of frames, if its queues
+        // have room.
         let has_waited = open.since_step >= self.subs.options.frames_per_step;
         open.queued() == 0 || has_waited && open.memory.bytes < self.subs.options.stream_bytes
     }
@@ -58,6 +60,7 @@ impl Hub {
         let open = &mut self.subs.streams[key];
         open.is_within_response = frame.as_ref().is_some_and(Frame::is_fragment);
         open.since_step += usize::from(frame.is_some());
+        // Once the stream is empty, the next queued response must report it to the caller again.
         open.is_woken = open.has_more();
         Ok(frame)
     }
@@ -132,6 +135,7 @@ impl Subscriptions {
         }
     }
 
+    /// A frame without events. `flags` sets its flags, such as `created`.
     fn control(&self, id: i64, revision: i64, flags: impl FnOnce(Prefix) -> Prefix) -> Frame {
         Frame::new(flags(Prefix::new(self.identity, revision, id)), id, 0, Body::Empty)
     }
@@ -143,6 +147,7 @@ impl Subscriptions {
         let stream = state.stream;
         let id = state.id;
         self.remove_watcher(watcher);
+        // The ID stays in use until the client cancels it.
         self.streams[stream].watchers.insert(id, None);
         Some(self.control(id, 0, |prefix| prefix.canceled().compacted(compact_revision)))
     }
@@ -157,6 +162,7 @@ impl Subscriptions {
         let Some(watcher) = self.watchers.get_mut(key) else { return Ok(None) };
         let open = &mut self.streams[stream];
         let is_behind = open.is_behind;
+        // Only events that were queued before the next response without events may be sent now.
         let barrier = open.queue.front().map_or(open.barriers, |(barriers, _)| *barriers);
         let due = watcher.queue.iter().take_while(|queued| queued.position.barriers <= barrier);
         let parts =
@@ -178,6 +184,7 @@ impl Subscriptions {
             self.counts.sent_events += events as u64;
         }
         match watcher.queue.front() {
+            // On a stream that is behind, the watcher's next turn follows those of all other watchers.
             Some(next) if is_behind => {
                 let back = Position { barriers: barrier, revision: open.last_published + 1 };
                 open.turns.add(next.position.max(back), key);

@@ -32,10 +32,11 @@ pub(crate) struct Stream {
     pub(crate) next_id: i64,
     /// The queued responses without events, each with the value of `barriers` when it was queued.
     pub(crate) queue: VecDeque<(u64, Item)>,
+    /// The order in which the watchers with queued events send.
     pub(crate) turns: Turns,
-    /// See [`Hub::set_behind`](crate::Hub::set_behind).
+    /// Whether the client reads too slowly, and so gets several revisions per response.
     pub(crate) is_behind: bool,
-    /// See [`Hub::waiting`](crate::Hub::waiting).
+    /// The number of responses with events that are left to send, if the stream keeps up.
     pub(crate) waiting: usize,
     /// The highest revision of the published events that were ever queued.
     pub(crate) last_published: i64,
@@ -52,6 +53,7 @@ pub(crate) struct Stream {
     pub(crate) fragments: VecDeque<Frame>,
     /// Whether the last frame was a fragment, whose response has to be completed.
     pub(crate) is_within_response: bool,
+    /// The memory of the events in the watchers' queues.
     pub(crate) memory: QueueMemory,
     pub(crate) unsynced: Unsynced,
     /// The most memory for the events of a step, if there is a limit.
@@ -134,6 +136,7 @@ impl ProgressRequests {
     /// Maximum number of different revisions; further requests share the last one.
     const DISTINCT: usize = 64;
 
+    /// Adds a request whose response must report at least the revision `floor`.
     pub(crate) fn add(&mut self, floor: i64) {
         let full = self.requests.len() >= Self::DISTINCT;
         match self.requests.back_mut() {
@@ -165,6 +168,7 @@ impl ProgressRequests {
         ready
     }
 
+    /// Holds back all responses until the hub has reached the revision `floor`, for a new watcher.
     pub(crate) fn add_floor(&mut self, floor: i64) {
         *self.floors.entry(floor).or_default() += 1;
     }

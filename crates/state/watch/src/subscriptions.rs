@@ -20,13 +20,16 @@ use crate::watcher::{SyncState, Watcher};
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     pub(crate) options: Options,
+    /// The cluster, member, term and leader for the headers of responses.
     pub(crate) identity: Identity,
     pub(crate) streams: Arena<Stream>,
     pub(crate) watchers: Arena<Watcher>,
     pub(crate) synced: Registry,
     /// Streams with watchers that receive progress notifications, by the time of the next one.
     pub(crate) deadlines: BTreeSet<(Duration, Key)>,
+    /// The summary of the watched keys, by which the applying thread decides whether to wake this hub.
     pub(crate) interest: Arc<Interest>,
+    /// The streams that have new responses and were not reported to the hub's caller yet.
     pub(crate) woken: Vec<StreamId>,
     pub(crate) counts: Counts,
 }
@@ -80,6 +83,8 @@ impl Subscriptions {
         let stream = watcher.stream;
         match std::mem::replace(&mut watcher.sync, SyncState::Unregistered) {
             SyncState::Synced(slot) => {
+                // A registry fills the freed slot with another watcher, whose recorded slot must then be
+                // updated.
                 if let Some(moved) = self.synced.remove(slot) {
                     self.watchers[moved].sync = SyncState::Synced(slot);
                 }
@@ -112,6 +117,7 @@ impl Subscriptions {
             self.counts.pending_events -= queued.unsent_events();
             self.counts.pending_bytes -= stream.memory.release(queued);
         }
+        // Progress requests no longer wait for the hub to reach this watcher's first revision.
         stream.progress_requests.remove_floor(watcher.floor);
         if watcher.request.progress_notify {
             stream.notify_watchers -= 1;

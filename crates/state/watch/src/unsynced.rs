@@ -23,7 +23,8 @@ pub(crate) struct CatchUpGroup {
 pub(crate) struct Unsynced {
     pub(crate) groups: Arena<CatchUpGroup>,
     order: BTreeMap<i64, Key>,
-    highest_next: bool,
+    /// Whether the last step went to the highest group. It alternates with each step.
+    last_picked_highest: bool,
 }
 
 impl Unsynced {
@@ -41,8 +42,9 @@ impl Unsynced {
 
     /// The group for the next step.
     pub(crate) fn pick(&mut self) -> Option<Key> {
-        self.highest_next = !self.highest_next;
-        let end = if self.highest_next { self.order.last_key_value() } else { self.order.first_key_value() };
+        self.last_picked_highest = !self.last_picked_highest;
+        let end =
+            if self.last_picked_highest { self.order.last_key_value() } else { self.order.first_key_value() };
         end.map(|(_, &group)| group)
     }
 
@@ -54,6 +56,7 @@ impl Unsynced {
 
     /// A group above `from` and up to `to`, if there is one.
     pub(crate) fn between(&self, from: i64, to: i64) -> Option<Key> {
+        // The range is kept from being reversed, which would panic. The filter then applies the real bound.
         self.order.range(from + 1..=to.max(from + 1)).next().filter(|&(&at, _)| at <= to).map(|(_, &key)| key)
     }
 

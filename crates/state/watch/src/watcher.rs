@@ -7,9 +7,14 @@ use crate::queued::QueuedDelivery;
 use crate::registry::Slot;
 use crate::request::WatchRequest;
 
-/// Invariants: * If `queue` is not empty, the watcher has one turn in its stream, not before the position of
-/// the first element. * All events in `queue` are older than events that will be added. * The watcher is
-/// registered as `sync` describes, and nowhere else.
+/// A watcher in a hub.
+///
+/// Invariants:
+///
+/// - If `queue` is not empty, the watcher has one turn in its stream, not before the position of the first
+///   element.
+/// - All events in `queue` are older than events that will be added.
+/// - The watcher is registered as `sync` describes, and nowhere else.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) stream: Key,

@@ -1,4 +1,7 @@
 //! Groups problems for display, so that one cause gives one entry.
+//!
+//! A problem's *reporter* is the process that has listed it, and its *subjects* are the members or replicas
+//! that it is about. Its `rank` is its severity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +11,7 @@ use crate::etcdserverpb::AlarmType;
 use crate::problems::{Kind, Severity};
 
 /// States of the whole cluster, of which each member reports its own view.
-const SHARED: [Kind; 9] = [
+const CLUSTER_WIDE: [Kind; 9] = [
     Kind::NoLeader,
     Kind::MemberListsDiffer,
     Kind::Fenced,
@@ -21,7 +24,7 @@ const SHARED: [Kind; 9] = [
 ];
 
 /// The problems that members report about a peer.
-const OF_PEER: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::MemberBehind];
+const ABOUT_PEER: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::MemberBehind];
 
 /// Returns one entry for each cause, the most severe first. A missing leader and a full quota absorb the
 /// problems that accompany them.
@@ -34,10 +37,10 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         found.iter().position(|one| one.is(&[Kind::NoLeader])).filter(|_| leader(reports).is_none())
     {
         let mut outage = found.remove(at);
-        let parts = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
-        for part in found.extract_if(.., |one| one.is(&parts)) {
-            // The usual advice about an absent member assumes a quorum. So its line is left out if it has
-            // other details.
+        let absorbed_kinds = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
+        for part in found.extract_if(.., |one| one.is(&absorbed_kinds)) {
+            // The text about a member that is down gives advice that assumes a quorum. So that text is left
+            // out if the entry has details that can be shown instead.
             let is_absent = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
             outage.details.extend((!is_absent || part.details.is_empty()).then(|| part.line()));
             outage.details.extend(part.details);
@@ -48,8 +51,8 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         let mut full = found.remove(at);
         found.retain(|one| !one.is(&[Kind::QuotaNearlyReached]));
         full.details.extend(describe_quota_alarms(reports));
-        let parts = [Kind::NotCompacted, Kind::TenantShortOfSpace];
-        full.details.extend(found.extract_if(.., |one| one.is(&parts)).map(|one| one.line()));
+        let absorbed_kinds = [Kind::NotCompacted, Kind::TenantShortOfSpace];
+        full.details.extend(found.extract_if(.., |one| one.is(&absorbed_kinds)).map(|one| one.line()));
         found.insert(0, full);
     }
     // Nothing else can be repaired without a leader.
@@ -60,7 +63,8 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
 /// A [`Cause`] while it is being assembled.
 struct Entry<'a> {
     problem: Problem,
-    /// See [`subjects`].
+    /// The members and replicas that the problem is about. Empty if it is about its reporters or the whole
+    /// cluster.
     subjects: BTreeSet<String>,
     reporters: Vec<&'a str>,
     details: Vec<String>,
@@ -84,7 +88,8 @@ impl<'a> Entry<'a> {
 
     fn finish(self) -> Cause {
         let Entry { mut problem, subjects, reporters, details } = self;
-        // etcd's problems have no command, and its unknown errors no severity.
+        // Fill in defaults: problems that were inferred for an etcd member have no command, and etcd's
+        // unknown errors have no severity.
         problem.severity = problem.rank().name().to_owned();
         if problem.command.is_empty() {
             let kind = Kind::ALL.iter().find(|kind| problem.is(**kind));
@@ -112,10 +117,11 @@ fn is_among(problem: &Problem, kinds: &[Kind]) -> bool {
 
 /// Returns the key under which problems of one name are merged, and whether the texts of further reporters
 /// add facts and should be kept as details.
-fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String, bool) {
+fn merge_key(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String, bool) {
     let subject = problem.subject.as_str();
+    // If the subject is up, the fault is in a link to it, and the problems of both ends are merged.
     let is_link = || reports.iter().any(|one| one.name == subject && one.is_up(reports));
-    if is_among(problem, &SHARED) {
+    if is_among(problem, &CLUSTER_WIDE) {
         (String::new(), false)
     } else if is_among(problem, &[Kind::SecretDiffers, Kind::DataDiffers]) {
         (String::new(), true)
@@ -124,30 +130,32 @@ fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String
     } else if is_among(problem, &[Kind::MemberDisconnected, Kind::BadLink]) && is_link() {
         (subjects.join(" "), true)
     } else {
-        (subject.to_owned(), !is_among(problem, &OF_PEER) && !problem.is(Kind::TenantNearlyFull))
+        (subject.to_owned(), !is_among(problem, &ABOUT_PEER) && !problem.is(Kind::TenantNearlyFull))
     }
 }
 
-/// Merges the problems into one entry for each name, severity and [`identity`]. Severity counts because a
+/// Merges the problems into one entry for each name, severity and [`merge_key`]. Severity counts because a
 /// read replica reports as a warning what is an error elsewhere.
 fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     let mut problems = all(reports);
     // Each entry shows the text of its first problem, so the best advice is sorted first. A problem with a
-    // command has the most exact advice. `cairn alarm disarm` comes after other commands, because the member
-    // that advises it may be the only one with free space.
+    // command has the most exact advice. `cairn alarm disarm` comes after other commands: a member advises it
+    // once its own database has room again, but the other members may still be full.
     problems.sort_by_key(|(_, one)| (one.command.is_empty(), one.command == "cairn alarm disarm"));
-    let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
+    let mut entry_indexes: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
     let mut found = Vec::new();
-    let mut shown = BTreeSet::new();
+    let mut seen_texts = BTreeSet::new();
     for (reporter, problem) in problems {
         let subjects = subjects(reporter, &problem, reports);
-        let (identity, adds_facts) = identity(&problem, &subjects, reports);
-        let at = *places.entry((problem.name.clone(), problem.rank(), identity)).or_insert(found.len());
-        let is_new_text = shown.insert((at, problem.text.clone()));
+        let (merge_key, adds_facts) = merge_key(&problem, &subjects, reports);
+        let at =
+            *entry_indexes.entry((problem.name.clone(), problem.rank(), merge_key)).or_insert(found.len());
+        let is_new_text = seen_texts.insert((at, problem.text.clone()));
         if at == found.len() {
             found.push(Entry::new(problem.clone(), Vec::new()));
         } else if adds_facts && is_new_text {
-            // A text about another process names that process itself.
+            // A text without subjects is about its reporter, whose name is put in front. Any other text
+            // already names its subjects.
             let head = if subjects.is_empty() { format!("{reporter}: ") } else { String::new() };
             found[at].details.push(head + &problem.text);
         }
@@ -164,7 +172,7 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
 /// entry of its own.
 fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
     let Err(why) = report.overview else { return };
-    let is_about = |one: &Entry| one.is(&OF_PEER) && one.subjects.contains(report.name);
+    let is_about = |one: &Entry| one.is(&ABOUT_PEER) && one.subjects.contains(report.name);
     let is_disconnected = |one: &Entry| is_about(one) && one.is(&[Kind::MemberDisconnected]);
     if !report.is_up(reports) {
         // A hanging member's links stall before they close. Drop those symptoms, and keep only the
@@ -174,7 +182,8 @@ fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, rep
     if let Some(entry) = found.iter_mut().find(|one| is_disconnected(one)) {
         let name = report.name;
         let urls = report.peer_urls.join(",");
-        let peer = dial_failure(report.views(reports)).unwrap_or(&urls);
+        // Prefer the error that other members got when they dialed this one, which includes the address.
+        let peer = dial_failure(report.peer_entries(reports)).unwrap_or(&urls);
         return entry.details.push(format!("{name}: {why} (peer URL {peer})"));
     }
     let problem = match report.is_reachable {

@@ -4,10 +4,13 @@
 use crate::cairnpb::{OverviewResponse, Problem};
 use crate::problems::{self, Kind};
 
-/// The problems of an etcd member. They get no command, so that merging prefers the text of a Cairn member
-/// with the same problem.
+/// The problems of an etcd member. Their field `command`, the suggested shell command, stays empty. When
+/// several members report the same problem, the text of one with a command is displayed, so a Cairn member's
+/// more exact text wins.
 pub(super) fn problems(own: &OverviewResponse) -> Vec<Problem> {
+    // A problem if the database nearly fills its quota.
     let quota = problems::of_quota(own.db_size_in_use.unsigned_abs(), own.quota.max(0).unsigned_abs());
+    // For an etcd member, `advice` holds the `errors` of its `Status` response.
     let found = own.advice.iter().map(|text| of_error(text)).chain(quota);
     found.map(|one| Problem { command: String::new(), ..one }).collect()
 }

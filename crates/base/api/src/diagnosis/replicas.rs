@@ -22,12 +22,14 @@ pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str)
     // reappears with the same name and another ID. One that a Kubernetes Deployment has replaced shares its
     // client URL with its successor.
     let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT_SECONDS));
-    let is_replaced = |gone: &Replica| {
-        let is_shared = |url: &String| !url.contains("//localhost:") && gone.client_urls.contains(url);
-        overviews.iter().any(|one| one.name == gone.name)
-            || reporting.iter().any(|one| one.name == gone.name || one.client_urls.iter().any(is_shared))
+    let has_successor = |silent: &Replica| {
+        let is_shared = |url: &String| !url.contains("//localhost:") && silent.client_urls.contains(url);
+        // A process with the same name has sent an overview, or a reporting replica has the same name or
+        // client URL. A `localhost` URL identifies no machine.
+        overviews.iter().any(|one| one.name == silent.name)
+            || reporting.iter().any(|one| one.name == silent.name || one.client_urls.iter().any(is_shared))
     };
-    replicas.retain(|_, replica| replica.silence < SILENT_SECONDS || !is_replaced(replica));
+    replicas.retain(|_, replica| replica.silence < SILENT_SECONDS || !has_successor(replica));
     replicas
 }
 
@@ -46,6 +48,7 @@ pub(super) fn not_queried<'a>(overviews: &[&'a OverviewResponse]) -> Vec<&'a Rep
 pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, Problem)> {
     let of_one = |replica: &'a Replica| {
         let name = replica.name.as_str();
+        // `is_current` is false if the replica is too far behind its source, or silent.
         let late = (!replica.is_current).then(|| match replica.silence {
             SILENT_SECONDS.. => format!(
                 "Replica {name} has not reported to its source for {:.0} s. It is stopped or disconnected.",

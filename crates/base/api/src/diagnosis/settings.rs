@@ -13,13 +13,18 @@ use crate::problems::Kind;
 /// The longest pause between two restarts of a rolling change, in seconds.
 const SETTLED_SECONDS: i64 = 600;
 
+/// A member or a replica.
 struct Process<'a> {
     name: &'a str,
+    /// The seconds since the process started.
     uptime: i64,
+    /// The settings that clients can notice, each as `flag=value`.
     settings: &'a [String],
 }
 
 impl<'a> Process<'a> {
+    /// The process with the overview `own`, whose `clock` is in milliseconds and whose `started` is in
+    /// seconds since 1970.
     fn of(name: &'a str, own: &'a OverviewResponse) -> Self {
         Process {
             name,
@@ -40,7 +45,9 @@ pub(super) fn differences<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)>
         named.filter(move |(_, own)| own.is_replica == is_replica).map(|(name, own)| Process::of(name, own))
     };
     let members = Vec::from_iter(responding(false));
-    // Skip replicas that are not current: the uptime in the last report of a stopped replica never grows.
+    // Replicas that were not queried are known from the reports that they send to members. Those that are
+    // silent or behind are skipped: the uptime in the last report of a stopped replica never grows, so the
+    // replicas would never count as settled.
     let reported =
         replicas::not_queried(&Vec::from_iter(overviews(reports))).into_iter().filter(|one| one.is_current);
     let reported =
@@ -51,15 +58,19 @@ pub(super) fn differences<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)>
     let leader = leader(reports).map(|(name, _)| name);
 
     let mut found = Vec::new();
+    // `take_while` checks nothing until the members have settled, and the replicas only once they have
+    // settled too.
     for process in [&members, &replicas].into_iter().take_while(is_settled).flatten() {
         for (flag, value) in process.values() {
-            let Some((usual, owners)) = most_common(flag, &members, leader) else { continue };
-            if value != usual {
+            let Some((common_value, owners)) = most_common(flag, &members, leader) else { continue };
+            if value != common_value {
                 let name = process.name;
                 let owners = listed(&owners);
                 let fact = format!(
-                    "--{flag} is {value} on {name}, but {usual} on {owners}, so clients are treated differently."
+                    "--{flag} is {value} on {name}, but {common_value} on {owners}, so clients are treated differently."
                 );
+                // `advise` appends the default next step, and `by_setting` a note on where to set flags.
+                // `about` sets the subject, and `run` the suggested command.
                 let problem = Kind::SettingsDiffer.advise(fact).by_setting();
                 found.push((name, problem.about(name).run(format!("cairn settings {flag}"))));
             }

@@ -12,10 +12,10 @@ use crate::cairnpb::Problem;
 use crate::problems::Kind;
 
 /// The problems that both ends of a link report about each other.
-const OF_LINK: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::SecretDiffers];
+const LINK_PROBLEMS: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::SecretDiffers];
 
 /// The other problems whose subject is a member or a replica, and not a tenant or a job.
-const OF_PROCESS: [Kind; 7] = [
+const PROCESS_PROBLEMS: [Kind; 7] = [
     Kind::MemberDown,
     Kind::MemberBehind,
     Kind::DataDamaged,
@@ -29,22 +29,25 @@ const OF_PROCESS: [Kind; 7] = [
 /// about its reporter, or about the whole cluster.
 pub fn subjects<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Vec<&'a str> {
     let subject = problem.subject.as_str();
-    if subject.is_empty() || !OF_LINK.iter().chain(&OF_PROCESS).any(|kind| problem.is(*kind)) {
+    if subject.is_empty() || !LINK_PROBLEMS.iter().chain(&PROCESS_PROBLEMS).any(|kind| problem.is(*kind)) {
         return Vec::new();
     }
-    let is_undecided = is_link(reporter, problem, reports) && culprit(reporter, problem, reports).is_none();
+    let is_undecided =
+        is_link_problem(reporter, problem, reports) && culprit(reporter, problem, reports).is_none();
     if is_undecided { vec![reporter.min(subject), reporter.max(subject)] } else { vec![subject] }
 }
 
 /// Corrects the subject of a problem that `reporter` has sent, by the reports of all members.
 pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) {
+    // A replica reports its own lag, so the reporter is the subject.
     if problem.is(Kind::ReplicaBehind) {
         reporter.clone_into(&mut problem.subject);
     }
-    if !is_link(reporter, problem, reports) {
+    if !is_link_problem(reporter, problem, reports) {
         return;
     }
     let Some(name) = culprit(reporter, problem, reports).map(str::to_owned) else { return };
+    // `listed` joins names for a sentence, as in `m1, m2 and m3`.
     let others = listed(&Vec::from_iter(far_ends(&name, problem, reports)));
     if problem.is(Kind::BadLink) {
         "Check the CPU load of its machine, its network and its MTU.".clone_into(&mut problem.next_step);
@@ -61,9 +64,9 @@ pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) 
 
 /// Whether a problem is about a link, so that either end may be at fault. A lost link to a member that is
 /// down does not count.
-fn is_link(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
+fn is_link_problem(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
     let is_up = || reports.iter().any(|one| one.name == problem.subject && one.is_up(reports));
-    let is_of_link = OF_LINK.iter().any(|kind| problem.is(*kind));
+    let is_of_link = LINK_PROBLEMS.iter().any(|kind| problem.is(*kind));
     is_of_link && problem.subject != reporter && (problem.is(Kind::SecretDiffers) || is_up())
 }
 
@@ -84,7 +87,7 @@ fn far_ends<'a>(name: &str, fault: &Problem, reports: &[Report<'a>]) -> BTreeSet
     let mut ends = BTreeSet::new();
     for report in reports {
         let problems = report.overview.iter().flat_map(|own| &own.problems);
-        for problem in problems.filter(|one| is_alike(one) && is_link(report.name, one, reports)) {
+        for problem in problems.filter(|one| is_alike(one) && is_link_problem(report.name, one, reports)) {
             if report.name == name {
                 ends.insert(problem.subject.as_str());
             } else if problem.subject == name {

@@ -1,8 +1,9 @@
 //! Finds the causes of slow requests that lie in the machines of a cluster and in the network between them.
 //!
 //! A *window* has the measurements of all processes for 30 seconds. Members send each other *probes* to
-//! measure their links. Once a process has a cause, it is *explained*, and the later checks skip it.
-//! `is_newest` is true for the current window.
+//! measure their links. A probe is *slow* if its round trip is long, *late* if it is delayed as by a lost
+//! packet, and *failed* if it gets no response. Once a process has a cause, it is *explained*, and the later
+//! checks skip it. `is_newest` is true for the current window.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use crate::cairnpb::LinkActivity;
 use crate::cairnpb::request_group::Reason;
 
 /// The subject of a finding that is about all members alike.
-const ALL: &str = "all";
+const ALL_MEMBERS: &str = "all";
 
 const CHECK_CPU: &str =
     "Check its CPU limit, the other processes on its machine, and whether that machine swaps or is paused.";
@@ -32,7 +33,12 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
             format!(" These members are down or cut off: {down}.")
         };
         let text = format!("there is no leader, so writes and linearizable reads fail.{reason}");
-        window.report("no-leader", if down.is_empty() { ALL } else { &down }, text, "Run `cairn status`.");
+        window.report(
+            "no-leader",
+            if down.is_empty() { ALL_MEMBERS } else { &down },
+            text,
+            "Run `cairn status`.",
+        );
         window.explained.extend(members.iter().map(Measured::name));
         return;
     }
@@ -63,6 +69,7 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
             window.explained.insert(peer);
         }
     }
+    // For a replica, `has_leader` is false if it is cut off or far behind.
     for replica in window.unexplained().into_iter().filter(|one| is_newest && one.process.is_replica) {
         if !replica.process.has_leader {
             let text = format!("{} is cut off from the cluster, or far behind it.", replica.title());
@@ -80,9 +87,12 @@ pub(super) fn find_unresponsive(window: &mut Window<'_>) {
     for peer in BTreeSet::from_iter(peers) {
         let is_late = |link: &LinkActivity| link.late_probes + link.failed_probes >= 2;
         let has_reported = members.iter().any(|one| one.name() == peer);
-        let is_named =
+        let is_in_finding =
             window.findings.iter().any(|finding| finding.subject.split(", ").any(|name| name == peer));
-        if !has_reported && !is_named && members.iter().all(|one| link_to(one, peer).is_some_and(is_late)) {
+        if !has_reported
+            && !is_in_finding
+            && members.iter().all(|one| link_to(one, peer).is_some_and(is_late))
+        {
             let text = format!(
                 "member {peer} responds to its peers very late, and has sent no report. It probably lacks CPU time \
                  or keeps pausing, unless its whole network is failing."
@@ -115,6 +125,7 @@ fn is_busy(one: &Measured<'_>) -> bool {
 
 /// The share of the probes that were slow.
 fn slow_share(link: &LinkActivity) -> f64 {
+    // Dividing by at least ten keeps a few probes from giving a large share.
     link.slow_probes as f64 / link.probes.max(10) as f64
 }
 
@@ -125,7 +136,8 @@ pub(super) fn find_cpu_shortage(window: &mut Window<'_>) {
         let others = Vec::from_iter(members.iter().filter(|other| other.name() != one.name()));
         let stands_out =
             others.is_empty() || others.iter().any(|other| 3.0 * cpu_wait(other) <= cpu_wait(&one));
-        // A slow link delays the probes of both ends. A paused process delays only those that it receives.
+        // A slow link delays the probes of both ends. A process that keeps pausing responds late to the
+        // probes of others, while its own probes mostly look fast.
         let responds_late = |other: &&Measured<'_>| {
             let links = link_to(other, one.name()).zip(link_to(&one, other.name()));
             links.is_some_and(|(to, from)| slow_share(to) >= 0.2 && slow_share(to) >= 4.0 * slow_share(from))
@@ -148,9 +160,9 @@ pub(super) fn find_cpu_shortage(window: &mut Window<'_>) {
 /// Whether the slow syncs of a process fill a tenth of the time or, with few writes, are half of its syncs.
 fn has_slow_disk(one: &Measured<'_>) -> bool {
     let activity = one.activity;
-    let are_most = activity.slow_syncs >= 5 && 2 * activity.slow_syncs >= activity.syncs;
+    let are_most_syncs_slow = activity.slow_syncs >= 5 && 2 * activity.slow_syncs >= activity.syncs;
     // A process that lacks CPU time is at times slow to notice the end of a sync.
-    are_most || !is_starved(one) && one.per_second(activity.slow_sync_seconds) >= 0.1
+    are_most_syncs_slow || !is_starved(one) && one.per_second(activity.slow_sync_seconds) >= 0.1
 }
 
 fn mean_slow_sync(one: &Measured<'_>) -> String {
@@ -163,8 +175,8 @@ pub(super) fn find_slow_disks(window: &mut Window<'_>) {
     slow.retain(has_slow_disk);
     slow.sort_by(|a, b| b.activity.slow_sync_seconds.total_cmp(&a.activity.slow_sync_seconds));
     let Some(&slowest) = slow.first() else { return };
-    // Processes that share a disk have some slow syncs together, so one that is far slower is the only
-    // finding.
+    // Processes that share a disk all have some slow syncs when one of them does. So a process is reported
+    // only if its slow syncs lasted at least a third as long as those of the slowest.
     slow.retain(|one| 3.0 * one.activity.slow_sync_seconds >= slowest.activity.slow_sync_seconds);
     window.explained.extend(slow.iter().map(Measured::name));
     let members = window.members().len();
@@ -175,7 +187,7 @@ pub(super) fn find_slow_disks(window: &mut Window<'_>) {
         );
         return window.report(
             "disk",
-            ALL,
+            ALL_MEMBERS,
             text,
             "Check the disks and what else writes to them, and the write load with `cairn top`.",
         );
@@ -200,15 +212,15 @@ struct BadLink<'a> {
 }
 
 /// Describes the fault of a link, if the probes of one end show one. A long round trip is normal in many
-/// clusters, so it is a fault only if `counts_distance` is set. Probes also fail while a member restarts, so
-/// failures count only if the link `is_down` now.
-fn link_fault(link: &LinkActivity, is_down: bool, counts_distance: bool) -> Option<[String; 2]> {
+/// clusters, so it is a fault only if `is_long_round_trip_fault` is set. Probes also fail while a member
+/// restarts, so failures count only if the link `is_down` now.
+fn link_fault(link: &LinkActivity, is_down: bool, is_long_round_trip_fault: bool) -> Option<[String; 2]> {
     let late_share = link.late_probes as f64 / link.probes.max(1) as f64;
     let (verbs, evidence) = if is_down && link.failed_probes >= 3 {
         (["is interrupted", "are interrupted"], format!("{} probes got no response", link.failed_probes))
     } else if link.late_probes >= 3 && late_share >= 0.03 {
         (["loses packets", "lose packets"], format!("{} of the probes were late", percent(late_share)))
-    } else if counts_distance && slow_share(link) >= 0.3 {
+    } else if is_long_round_trip_fault && slow_share(link) >= 0.3 {
         let round_trip = shown_duration(link.slow_seconds / link.slow_probes as f64);
         (["is slow", "are slow"], format!("a round trip lasts {round_trip}"))
     } else {
@@ -224,15 +236,16 @@ pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
     // fast, or no member waits.
     let is_fast = |link: &LinkActivity| link.probes > 0 && slow_share(link) < 0.1;
     let has_fast_link = members.iter().flat_map(|one| &one.activity.links).any(is_fast);
-    let counts_distance =
+    let is_long_round_trip_fault =
         window.is_slow() && (has_fast_link || members.iter().all(|one| cpu_wait(one) < 0.1));
     // Skip the links of a member whose probes are delayed for another reason. Every cause except a slow disk
     // delays them.
     let delays_probes = |name: &str| {
-        let has_disk =
+        let has_disk_finding =
             |subject: &str| window.findings.iter().any(|one| one.cause == "disk" && one.subject == subject);
         let lacks_cpu = members.iter().any(|one| one.name() == name && (is_starved(one) || is_busy(one)));
-        lacks_cpu || window.explained.contains(name) && !has_disk(name) && !has_disk(ALL)
+        lacks_cpu
+            || window.explained.contains(name) && !has_disk_finding(name) && !has_disk_finding(ALL_MEMBERS)
     };
     let mut bad: Vec<BadLink<'_>> = Vec::new();
     for from in &members {
@@ -241,19 +254,21 @@ pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
             ends.sort_unstable();
             if !ends.into_iter().any(delays_probes) && bad.iter().all(|known| known.ends != ends) {
                 let is_down = is_newest && from.process.disconnected.contains(&link.peer);
-                bad.extend(link_fault(link, is_down, counts_distance).map(|fault| BadLink { ends, fault }));
+                bad.extend(
+                    link_fault(link, is_down, is_long_round_trip_fault).map(|fault| BadLink { ends, fault }),
+                );
             }
         }
     }
-    let Some(BadLink { ends: [a, b], fault: [of_one, of_several] }) = bad.first() else { return };
+    let Some(BadLink { ends: [a, b], fault: [singular, plural] }) = bad.first() else { return };
     let common = [*a, *b].into_iter().find(|end| bad.iter().all(|link| link.ends.contains(end)));
     match common {
         _ if bad.len() == 1 => {
-            let text = format!("the link between members {a} and {b} {of_one}.");
+            let text = format!("the link between members {a} and {b} {singular}.");
             window.report("link", &format!("{a}, {b}"), text, CHECK_NETWORK);
         }
         Some(member) => {
-            let text = format!("the links of member {member} to the other members {of_several}.");
+            let text = format!("the links of member {member} to the other members {plural}.");
             window.report("link", member, text, "Check the network of that member's machine.");
         }
         None => {
@@ -261,7 +276,7 @@ pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
             window.report(
                 "link",
                 &ends,
-                format!("the links between members {ends} {of_several}."),
+                format!("the links between members {ends} {plural}."),
                 CHECK_NETWORK,
             );
         }
@@ -286,6 +301,8 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
         one.process.is_replica && one.is_slow() && are_most_slow && longest_stage == "quorum"
     });
     if let Some(one) = busiest.filter(|one| is_busy(one) && !is_starved(one)) {
+        // The groups of `Reason::Sample` are a sample of all requests by client, with the busiest client
+        // first.
         let heaviest = one.activity.groups_of(Reason::Sample).next().and_then(|group| group.client.as_ref());
         let from = heaviest.map(|client| format!(" Client {client} sends the most.")).unwrap_or_default();
         let rate = one.per_second(one.activity.requests as f64);
@@ -302,12 +319,17 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
             "all members lack CPU time: each waited for a CPU at least {} of the time.",
             percent(least)
         );
-        window.report("cpu", ALL, text, "Check their CPU limits, and the other processes on their machines.");
+        window.report(
+            "cpu",
+            ALL_MEMBERS,
+            text,
+            "Check their CPU limits, and the other processes on their machines.",
+        );
     } else if leader_changes > 0 {
         let text = "the leader changed while requests were slow.".to_owned();
         window.report(
             "election",
-            ALL,
+            ALL_MEMBERS,
             text,
             "If this repeats, run `cairn status`, and read the former leader's server log.",
         );

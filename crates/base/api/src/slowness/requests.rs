@@ -46,23 +46,24 @@ fn key(group: &RequestGroup) -> String {
 }
 
 /// The words ` for KEY`, if the group has a key.
-fn for_key(group: &RequestGroup) -> String {
+fn key_phrase(group: &RequestGroup) -> String {
     if group.key.is_empty() { String::new() } else { format!(" for {}", key(group)) }
 }
 
 /// A group with the processes that have served its requests.
-struct Served<'a> {
+struct SummedGroup<'a> {
     group: RequestGroup,
     by: Vec<Measured<'a>>,
 }
 
-impl Served<'_> {
+impl SummedGroup<'_> {
+    /// An amount as a rate. If the processes' windows differ in length, the longest one counts.
     fn per_second(&self, amount: f64) -> f64 {
         self.by.iter().map(|one| one.per_second(amount)).fold(f64::MAX, f64::min)
     }
 
     /// The processes that served the group, formatted for a sentence.
-    fn places(&self) -> String {
+    fn process_names(&self) -> String {
         match &self.by[..] {
             [only] => only.title(),
             all => Vec::from_iter(all.iter().map(Measured::name)).join(", "),
@@ -71,8 +72,8 @@ impl Served<'_> {
 }
 
 /// The heaviest groups of a reason, summed over `processes`.
-fn served<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<Served<'a>> {
-    let mut all: Vec<Served<'a>> = Vec::new();
+fn sum_groups<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<SummedGroup<'a>> {
+    let mut all: Vec<SummedGroup<'a>> = Vec::new();
     for &process in processes {
         for group in process.activity.groups_of(reason).cloned() {
             match all.iter_mut().find(|known| known.group.is_same_group(&group)) {
@@ -80,7 +81,7 @@ fn served<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<Served<'a>> {
                     known.group.add(group);
                     known.by.push(process);
                 }
-                None => all.push(Served { group, by: vec![process] }),
+                None => all.push(SummedGroup { group, by: vec![process] }),
             }
         }
     }
@@ -103,10 +104,10 @@ pub(super) fn find_large_lists(window: &mut Window<'_>) {
             "Let that client watch instead of listing again, or move it to a replica.",
         ),
     ] {
-        let all = served(&window.all, reason);
+        let all = sum_groups(&window.all, reason);
         let Some(heaviest) = all.first() else { continue };
         let bytes: i64 = all.iter().map(|one| one.group.bytes).sum();
-        let is_heavy = |one: &Served<'_>| {
+        let is_heavy = |one: &SummedGroup<'_>| {
             let is_explained = one.by.iter().all(|process| window.explained.contains(process.name()));
             !is_explained && one.per_second(one.group.seconds) >= NOTABLE_SHARE
         };
@@ -118,10 +119,11 @@ pub(super) fn find_large_lists(window: &mut Window<'_>) {
         let text = format!(
             "client {} lists {} {manner}: {} lists of {} each at {}.{others}",
             client(group),
+            // In etcd's API, a range from the key `\0` begins at the first key.
             if group.key[..] == [0] || group.key.is_empty() { "all keys".to_owned() } else { key(group) },
             group.requests,
             binary_size((group.bytes / group.requests.max(1)).unsigned_abs()),
-            heaviest.places()
+            heaviest.process_names()
         );
         window.report("large-lists", address(group), text, next_step);
         window.explained.extend(heaviest.by.iter().map(Measured::name));
@@ -130,7 +132,7 @@ pub(super) fn find_large_lists(window: &mut Window<'_>) {
 
 /// Finds single keys with very many writes or reads.
 pub(super) fn find_hot_keys(window: &mut Window<'_>) {
-    for (reason, kind, least, next_step) in [
+    for (reason, kind, min_rate, next_step) in [
         (
             Reason::FrequentWrite,
             "write",
@@ -144,13 +146,14 @@ pub(super) fn find_hot_keys(window: &mut Window<'_>) {
             "Let that client watch the key instead of polling it.",
         ),
     ] {
-        let all = served(&window.all, reason);
+        let all = sum_groups(&window.all, reason);
         let Some(hottest) = all.first() else { continue };
         let group = &hottest.group;
         let rate = hottest.per_second(group.requests as f64);
         // A key is hot only if it stands out: many keys that are about equally busy are an even load.
+        // The comparison is with the first key after the `MAX_SUBJECTS` busiest.
         let stands_out = all.get(MAX_SUBJECTS).is_none_or(|other| group.requests >= 2 * other.group.requests);
-        if rate >= least && stands_out {
+        if rate >= min_rate && stands_out {
             let text = format!(
                 "the key {} is hot: it gets {rate:.0} {kind} requests per second, such as those of client {}.",
                 key(group),
@@ -203,7 +206,7 @@ pub(super) fn find_slow_stages(window: &mut Window<'_>) {
             "Check that client and its network.",
         ),
     ] {
-        let all = served(&unexplained, reason);
+        let all = sum_groups(&unexplained, reason);
         let Some(heaviest) = all.first() else { continue };
         let group = &heaviest.group;
         if heaviest.per_second(group.seconds) < NOTABLE_SHARE {
@@ -213,10 +216,10 @@ pub(super) fn find_slow_stages(window: &mut Window<'_>) {
             "the {} requests of client {}{} {what}: {} of them lasted {} on average, at {}.",
             group.method,
             client(group),
-            for_key(group),
+            key_phrase(group),
             group.requests,
             shown_duration(group.seconds / group.requests.max(1) as f64),
-            heaviest.places()
+            heaviest.process_names()
         );
         window.report(cause, address(group), text, next_step);
         window.explained.extend(heaviest.by.iter().map(Measured::name));
@@ -225,7 +228,7 @@ pub(super) fn find_slow_stages(window: &mut Window<'_>) {
 
 /// Finds errors that repeat.
 pub(super) fn find_errors(window: &mut Window<'_>) {
-    let mut all = served(&window.all, Reason::Failed);
+    let mut all = sum_groups(&window.all, Reason::Failed);
     all.retain(|one| one.group.requests >= NOTABLE_ERRORS);
     for one in all.iter().take(MAX_SUBJECTS) {
         let group = &one.group;
@@ -233,12 +236,14 @@ pub(super) fn find_errors(window: &mut Window<'_>) {
             "{} {} requests failed at {} with \"{}\", such as one of client {}{}.",
             group.requests,
             group.method,
-            one.places(),
+            one.process_names(),
             group.error,
             client(group),
-            for_key(group)
+            key_phrase(group)
         );
         match &one.by[..] {
+            // If only one of several processes returns the error, that process is the subject, and not the
+            // client.
             [only] if window.all.len() > 1 => {
                 let next_step =
                     "Check that client. If the same requests succeed at other members, run `cairn settings`.";
@@ -251,7 +256,7 @@ pub(super) fn find_errors(window: &mut Window<'_>) {
 
 /// Finds clients that have stopped reading.
 pub(super) fn find_unread(window: &mut Window<'_>) {
-    let mut all = served(&window.all, Reason::Unread);
+    let mut all = sum_groups(&window.all, Reason::Unread);
     all.retain(|one| one.group.seconds >= FROZEN_SECONDS);
     for one in all.iter().take(MAX_SUBJECTS) {
         let group = &one.group;
@@ -263,7 +268,7 @@ pub(super) fn find_unread(window: &mut Window<'_>) {
             "client {} has not read {what} for {}, at {}.",
             client(group),
             shown_duration(group.seconds),
-            one.places()
+            one.process_names()
         );
         let next_step = "Check whether that process is frozen, or restart it. `cairn clients` shows how far it is behind.";
         window.report("slow-client", address(group), text, next_step);

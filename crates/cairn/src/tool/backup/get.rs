@@ -24,6 +24,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let wanted = wanted(call)?;
     let store = store(call)?;
+    // `report_caveats` prints why the selected state may not be the expected one.
     let (cluster, state, pairs) = block_on(async || {
         let choice = store.choose(wanted).await?;
         let (found, pairs) = backup::get(&choice.archive, wanted, &range).await?;

@@ -55,12 +55,15 @@ impl Listing {
         let mut problems: Vec<String> = catalog.broken_manifests().map(str::to_owned).collect();
         let mut timelines = Vec::new();
         for timeline in catalog.timelines() {
+            // The timeline's missing and damaged objects, each with the cause.
             let defects = catalog.known_defects(&timeline);
             let intact = timeline.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
             let mut backups: Vec<Manifest> = intact.cloned().collect();
             for Manifest { log, .. } in &mut backups {
                 log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
             }
+            // A timeline is *latest* if no other one with backups has replaced it. A later one may still have
+            // begun.
             if let Some(revision) = catalog.successor(&timeline).filter(|_| timeline.is_latest) {
                 problems.push(format!(
                     "a later timeline began at revision {revision}, for example with a restore, and has no \

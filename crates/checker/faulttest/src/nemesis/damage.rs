@@ -30,7 +30,8 @@ impl Nemesis<'_> {
     ) -> Result<()> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
         // Raft assumes that voters forget nothing. So the other members must first have every entry that the
-        // targets have acknowledged.
+        // targets have acknowledged. `agreed_id` makes a linearizable request at each remaining member, so
+        // its success shows that they have all committed entries.
         self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
             .await?;
         let result = self.run_damaged(scheduled, targets, random).await;

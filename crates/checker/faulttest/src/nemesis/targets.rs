@@ -33,12 +33,16 @@ impl Nemesis<'_> {
             Fault::Split | Fault::Ring => {
                 ensure!(members.len() >= 4, "the cluster had shrunk to {} members", members.len());
                 members.sort_by_cached_key(|_| random.next_u64());
+                // Half of the time the leader is moved to the front, so that a split puts it into the
+                // minority.
                 if let (Ok(leader), true) = (leader, random.one_in(2)) {
                     members.sort_by_key(|index| *index != leader);
                 }
                 members.truncate(if fault == Fault::Split { minority.max(2) } else { usize::MAX });
                 members
             }
+            // `replaceable` picks up to that many members, and spares the last one that runs each binary
+            // under test.
             Fault::Replace => cluster.replaceable(members, 1),
             Fault::Bitflip | Fault::Truncate => cluster.replaceable(members, 1 + random.below(minority)),
             // The cluster shrinks to one member only if no other fault overlaps. When one of two members is
@@ -65,6 +69,7 @@ pub(super) fn between(left: &[usize], right: &[usize]) -> Vec<(usize, usize)> {
 /// a majority.
 pub(super) fn across_ring(ring: &[usize]) -> Vec<(usize, usize)> {
     let size = ring.len();
+    // This is the number of neighbors that a member reaches on each side.
     let reach = (size / 2).div_ceil(2);
     (0..size)
         .flat_map(|at| (reach + 1..size - reach).map(move |step| (ring[at], ring[(at + step) % size])))

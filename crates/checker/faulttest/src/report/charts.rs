@@ -91,11 +91,15 @@ pub(super) fn draw(checked_run: &CheckedRun) -> String {
 
 /// Merges the recorded intervals into at most [`MAX_POINTS`] points. `x` maps a time to its coordinate.
 fn points(checked_run: &CheckedRun, length: u64, x: impl Fn(u64) -> f64) -> Vec<Point> {
+    // The checker has counted the operations in intervals of a fixed length. All times are in nanoseconds.
     let intervals = length / Interval::LENGTH;
-    let merged = intervals.div_ceil(MAX_POINTS);
-    let width = merged * Interval::LENGTH;
+    let intervals_per_point = intervals.div_ceil(MAX_POINTS);
+    let width = intervals_per_point * Interval::LENGTH;
     let point = |number| {
-        let parts = checked_run.traffic.intervals.range(number * merged..(number + 1) * merged);
+        let parts = checked_run
+            .traffic
+            .intervals
+            .range(number * intervals_per_point..(number + 1) * intervals_per_point);
         let mut latencies: Vec<f32> = parts.clone().flat_map(|(_, part)| part.latencies.clone()).collect();
         latencies.sort_unstable_by(f32::total_cmp);
         Point {
@@ -105,7 +109,7 @@ fn points(checked_run: &CheckedRun, length: u64, x: impl Fn(u64) -> f64) -> Vec<
             latencies,
         }
     };
-    (0..intervals / merged).map(point).collect()
+    (0..intervals / intervals_per_point).map(point).collect()
 }
 
 /// Draws a band for each fault, and a tick for each compaction.
@@ -116,7 +120,7 @@ fn bands(checked_run: &CheckedRun, x: impl Fn(u64) -> f64) -> String {
     let ticks: String =
         compactions.map(|compaction| format!("M{:.1} {BOTTOM}v7", x(compaction.ended))).collect();
     let mut svg = format!("<path class=tick d='{ticks}'/>");
-    let mut label = 0.0_f64;
+    let mut label_x = 0.0_f64;
     for fault in &faults {
         // A fault without its intended effect is drawn too, since it may still have disturbed the clients.
         let name = escape(&fault.name) + if fault.error.is_some() { " (tried)" } else { "" };
@@ -131,9 +135,10 @@ fn bands(checked_run: &CheckedRun, x: impl Fn(u64) -> f64) -> String {
             seconds(fault.ended),
         );
         if faults.len() <= MAX_LABELS {
-            label = (left + width / 2.0).max(label + 17.0);
+            // A label is moved to the right if it would overlap the previous one.
+            label_x = (left + width / 2.0).max(label_x + 17.0);
             svg += &format!(
-                "<text transform='translate({label:.1} {}) rotate(-40)'>{name}</text>",
+                "<text transform='translate({label_x:.1} {}) rotate(-40)'>{name}</text>",
                 LATENCY_TOP - 4.0
             );
         }

@@ -40,6 +40,7 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
         let round = Round::new(&worker.run, Workload::Appends, number);
         let operations: Vec<Operation> = (0..=worker.random.below(OPERATIONS))
             .map(|_| {
+                // Each round has its own key numbers.
                 let key = number * KEYS + worker.random.below(KEYS);
                 let appends = writes && !worker.random.one_in(3);
                 (key, appends.then(|| worker.run.new_value()))
@@ -87,6 +88,7 @@ async fn read(
             stored.extend(connection.call(RangeRequest { revision, ..read }).await?.kvs);
         }
     } else {
+        // `found` returns the key-values of all ranges in the transaction.
         stored = found(connection.call(txn(vec![], reads.map(RequestRange).collect(), vec![])).await?);
     }
     for kv in stored {

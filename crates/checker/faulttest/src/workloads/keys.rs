@@ -44,6 +44,7 @@ pub(super) async fn write(mut worker: Worker) {
         let round = current(&worker.run, Workload::Watches);
         let key = worker.random.below(KEYS);
         let new = Some(worker.run.new_value());
+        // The choices are: delete one key, put two keys, put one key, or list the keys.
         let (keys, new) = match worker.random.below(8) {
             0 => (vec![key], None),
             1 => (vec![key, (key + 1) % KEYS], new),
@@ -75,7 +76,7 @@ pub(super) async fn write(mut worker: Worker) {
 pub(super) async fn update(mut worker: Worker) {
     let run = Rc::clone(&worker.run);
     // Long values fill the buffers of slow watchers, but would also fill a cluster that is never compacted.
-    let size = if run.options.is_external { 0 } else { 1_000 };
+    let padding_bytes = if run.options.is_external { 0 } else { 1_000 };
     let mut key = 0;
     let mut mod_revisions = [0; KEYS];
     while !run.is_stopped() {
@@ -87,14 +88,17 @@ pub(super) async fn update(mut worker: Worker) {
             key = worker.random.below(KEYS);
         }
         let name = round.key(key);
+        // A missing key is created. An existing key is updated, or deleted (`None`) in one of three cases.
         let new = (mod_revisions[key] == 0 || !worker.random.one_in(3)).then(|| run.new_value());
         let value = optional(new);
         let mut invocation = format!("{key} {} {value}", mod_revisions[key]);
         let mut success = vec![match new {
-            Some(_) => RequestPut(put(&name, &(value.clone() + &" ".repeat(size)))),
+            Some(_) => RequestPut(put(&name, &(value.clone() + &" ".repeat(padding_bytes)))),
             None => RequestDeleteRange(delete(&name)),
         }];
         if new.is_some() && may_abort(&run) && worker.random.one_in(4) {
+            // The read is at the compacted revision, which is still readable, or just below it, which aborts
+            // the transaction.
             let revision = (run.hints.compacted.get() - worker.random.below(2)).max(1);
             success.push(RequestRange(RangeRequest { revision, ..get(&name) }));
             invocation += &format!(" [:and-read-at {revision}]");
@@ -135,7 +139,7 @@ fn may_abort(run: &Run) -> bool {
 /// Lists all keys of the round, at once or in pages, at the current or an earlier revision. Returns the
 /// revision that it read, if it succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
-    let ago = if worker.random.one_in(4) { worker.random.below(MAX_REVISIONS_BACK) } else { 0 };
+    let revisions_back = if worker.random.one_in(4) { worker.random.below(MAX_REVISIONS_BACK) } else { 0 };
     let limit = worker.random.pick(&[0, 3]);
     let serializable = worker.run.options.plants("serializable");
     let mut listed = None;
@@ -143,7 +147,7 @@ pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
         let request = RangeRequest { limit, serializable, ..list(&round.prefix) };
         let mut page = connection.call(request.clone()).await.map_err(Failed)?;
         let newest = revision(page.header);
-        let at = (newest - ago).max(1);
+        let at = (newest - revisions_back).max(1);
         let page_from =
             async |key| match connection.call(RangeRequest { key, revision: at, ..request.clone() }).await {
                 Err(error) if error.is(api::Error::Compacted) => Err(Rejected),
@@ -153,6 +157,7 @@ pub(super) async fn read(worker: &mut Worker, round: &Round) -> Option<i64> {
             page = page_from(request.key.clone()).await?;
         }
         let mut found = page.kvs.clone();
+        // The limit on the number of keys ends the loop if a faulty server keeps reporting more.
         while let Some(last) = page.kvs.last().filter(|_| page.more && found.len() <= KEYS) {
             page = page_from([&last.key[..], &[0]].concat().into()).await?;
             found.extend_from_slice(&page.kvs);

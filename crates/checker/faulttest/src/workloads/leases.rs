@@ -71,6 +71,7 @@ pub(super) async fn read(mut worker: Worker) {
     while !worker.run.is_stopped() {
         let number = worker.run.round(ROUND).saturating_sub(worker.random.below(2));
         let round = Round::new(&worker.run, Workload::Leases, number);
+        // The listing is recorded in the same form as in the workload `set`.
         set::read(&mut worker, &round, "read").await;
         let pause = worker.between(0, 100);
         worker.run.sleep_unless_stopped(pause).await;

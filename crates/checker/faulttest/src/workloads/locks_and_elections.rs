@@ -39,6 +39,7 @@ struct Resource {
     name: Bytes,
     /// The key that only the holder may write.
     guarded: String,
+    /// The history file of the round.
     file: String,
 }
 
@@ -134,6 +135,7 @@ async fn write(worker: &mut Worker, resource: &Resource, key: &LeaderKey) -> boo
         vec![RequestPut(put(&resource.guarded, &new))],
         vec![],
     );
+    // The planted mistake is to write without checking the token.
     if worker.run.options.plants("unguarded") {
         guarded.compare.clear();
     }

@@ -17,6 +17,7 @@ const ROUND: u64 = 5;
 
 /// Runs random operations until the run stops. If `writes` is false, the client only reads.
 pub(super) async fn run(mut worker: Worker, writes: bool) {
+    // With this planted mistake, reads are serializable and so can be stale.
     let serializable = worker.run.options.plants("serializable");
     // The value that this client has just read, which a compare-and-swap then expects.
     let mut seen: Option<i64> = None;

@@ -33,6 +33,8 @@ pub(super) async fn run(mut worker: Worker) {
 /// Lists the keys of a round, and records their numbers as an operation named `function`. Returns whether the
 /// read succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> bool {
+    // With this planted mistake, reads can be stale. Final reads stay linearizable, so that a stale one is
+    // not mistaken for a lost write.
     let serializable = worker.run.options.plants("serializable") && function == "read";
     let request = RangeRequest { keys_only: true, serializable, ..list(&round.prefix) };
     let work = async |connection: Connection| {

@@ -42,6 +42,7 @@ pub(super) async fn run(mut worker: Worker) {
             None => RequestRange(RangeRequest { serializable, ..get(&round.key(key)) }),
         });
         let request = txn(vec![], requests.collect(), vec![]);
+        // After an error, a transaction with a write may still take effect, but one that only reads has none.
         let classify_error = if steps.iter().any(|(_, value)| value.is_some()) { Unknown } else { Failed };
         let work = async |connection: Connection| {
             let response = connection.call(request).await.map_err(classify_error)?;

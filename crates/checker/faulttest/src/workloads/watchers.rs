@@ -58,12 +58,14 @@ struct Plan<'a> {
 /// Lists the keys, and then resumes each watch where the previous one closed, on a random member. Lists again
 /// after a compaction, and sometimes at random.
 pub(super) async fn resume(mut worker: Worker, workload: Workload) {
+    // This is the revision up to which the client has all changes, or `None` if it must list the keys.
     let mut last = None;
     while !worker.run.is_stopped() {
         let round = current(&worker.run, workload);
         let client_endpoints = worker.run.client_endpoints();
         worker.pinned = Some(client_endpoints.start + worker.random.below(client_endpoints.len()));
         last = match last.filter(|_| !worker.random.one_in(4)) {
+            // `read` lists the keys, and returns the revision of that list.
             None => read(&mut worker, &round).await,
             Some(after) => {
                 let style = worker.random.pick(&[Style::Plain, Style::RequestsProgress]);
@@ -108,6 +110,8 @@ pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
         let round = current(&run, Workload::Kubernetes);
         let fault_group = run.hints.fault_group.get();
         let after = run.hints.revision.get() + if is_future { 1_000_000 } else { 0 };
+        // A future watch lasts for its round. A current watch lasts until the next group of faults is about
+        // to begin.
         let is_over = || match is_future {
             true => current(&run, Workload::Kubernetes) != round,
             false => run.hints.fault_group.get() != fault_group,
@@ -145,11 +149,13 @@ async fn follow(
             key: bytes(&plan.round.prefix),
             range_end: prefix_end(&plan.round.prefix),
             start_revision,
+            // Watches with and without previous values are both covered.
             prev_kv: plan.style != Style::RequestsProgress,
             progress_notify: true,
             ..WatchCreateRequest::default()
         }));
     };
+    // The planted mistake is to watch from the current revision (0), which skips events.
     let start = if run.options.plants("from-now") { 0 } else { plan.after + 1 };
     let mut fillers =
         if matches!(plan.style, Style::Slow | Style::SlowFromStart) { FILLER_WATCHES } else { 0 };
@@ -220,6 +226,7 @@ impl Received {
             if at == 0 && kv.mod_revision == self.last_event {
                 self.items.push(format!("[:split {}]", kv.mod_revision));
             }
+            // `fields` formats a version of a key for the history. A deletion has no value.
             let change = fields(round, kv, event.r#type() == EventType::Put);
             self.items.push(match &event.prev_kv {
                 Some(previous) => format!("[{change} [{}]]", fields(round, previous, true)),

@@ -1,5 +1,9 @@
 //! Finds short proofs for the usual reasons why no linearizable order exists. Each proof names a few
 //! operations that contradict each other, whatever the other operations did.
+//!
+//! A `Call` is an operation with the steps that it performs on the model's state. The state has numbered
+//! slots, such as `VALUE` and `TOKEN`. `observed` yields the slots and values that a call requires, and
+//! `written` those that it sets.
 
 use super::{Call, NIL, Step, TOKEN, VALUE, number};
 use crate::Witness;
@@ -15,6 +19,8 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     let read = read.operation;
     let sources = calls.iter().filter(|call| call.steps.contains(&Step::Set(VALUE, found)));
     let sources = sources.map(|call| call.operation).filter(|source| source.may_affect(read));
+    // The source is the write of this value that can have taken effect last. One with an unknown outcome can
+    // take effect at any time.
     let source = sources.max_by_key(|source| (!source.is_ok(), source.ended));
     if source.is_none() && found != NIL {
         let found = spelling(found, read);
@@ -41,6 +47,7 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
 
 /// Proves that `call` saw a version of a register although a newer version existed before the call began.
 pub(super) fn stale_version(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
+    // A write returns the version that it created, so it found the version before that.
     let found = call.version()?.saturating_sub(call.operation.is_write().into());
     let late = call.operation;
     let newer = calls.iter().find(|other| other.operation.precedes(late) && other.version() > Some(found))?;
@@ -66,7 +73,7 @@ pub(super) fn two_values(call: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
 fn spelling(value: i64, operation: &Operation<'_>) -> String {
     let Some((input, output, _)) = operation.split_version() else { return value.to_string() };
     let mut all = [input, output].into_iter().chain(input.list().unwrap_or_default());
-    all.find(|operation| number(operation) == Some(value)).unwrap_or(output).to_string()
+    all.find(|candidate| number(candidate) == Some(value)).unwrap_or(output).to_string()
 }
 
 /// Proves that `write` succeeded with a fencing token that had been released or superseded before the write

@@ -1,5 +1,8 @@
 //! Checks that the writes and the reads of the current revision are linearizable. They are translated for the
 //! `linearizability` crate, whose model of etcd's keys also covers comparisons and versions.
+//!
+//! An `Access` is a write, a conditional update or a list of all keys. Its `read_at` is the revision at which
+//! it read, or `None` if it wrote. The `Sequence` has all changes that any client has seen.
 
 use linearizability::{Body, Compare, History, KeyValue, Order, Request, Response, Target};
 
@@ -20,6 +23,7 @@ pub(super) fn check(accesses: &[Access<'_>], sequence: &Sequence<'_>, findings: 
         }
         let id = history.begin(operation.begun, request(access));
         operations.push(operation);
+        // An access with an unknown outcome has neither a read revision nor changes, and stays unfinished.
         if let Some(revision) = access.read_at.or(access.changes.first().map(|change| change.revision)) {
             history.finish(id, operation.ended, Response { revision, body: body(access) });
         }
@@ -38,6 +42,7 @@ fn bytes(number: i64) -> Vec<u8> {
 }
 
 fn request(access: &Access<'_>) -> Request {
+    // An access without writes lists all keys.
     let Some(&(key, _)) = access.writes.first() else {
         return Request::Range { key: bytes(0), end: Some(bytes(i64::MAX)) };
     };
@@ -68,6 +73,7 @@ fn body(access: &Access<'_>) -> Body {
 }
 
 fn key_value(change: &Change) -> KeyValue {
+    // Changes that were read always have these two fields.
     let (create_revision, version) = change.lineage.unwrap_or_default();
     let value = change.value.map(bytes).unwrap_or_default();
     KeyValue {

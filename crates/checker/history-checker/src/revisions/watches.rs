@@ -4,6 +4,9 @@
 //! The result of a watch is a list of changes. Each has the key's previous version as a sixth item, if the
 //! server sent it. The list can also have these notices: `[:progress revision]`, `[:compacted revision]`, and
 //! `[:split revision]` if the events of one revision were split over two responses.
+//!
+//! The `Sequence` has all changes that any client has seen, and a `Report` is one change with the operation
+//! that saw it.
 
 use std::collections::HashSet;
 
@@ -38,6 +41,7 @@ impl<'a> Watch<'a> {
             parts => Some(Item::Event(Change::parse(item)?, parts.get(5).and_then(Change::parse))),
         };
         let items = operation.output.list()?.iter().map(item).collect::<Option<_>>()?;
+        // The operation's input is the revision after which the watch starts.
         Some(Self { operation, start: operation.input.int()?.checked_add(1)?, items })
     }
 
@@ -84,11 +88,13 @@ impl<'a> Watch<'a> {
                         report("watch-order", format!("received {change} after revision {reached}"), source);
                     }
                     reached = reached.max(revision);
-                    let is_due = |next: &&Report<'_>| {
+                    // The watch must have received all changes of earlier revisions by now, and those of this
+                    // revision if this is its last event.
+                    let must_have_arrived = |next: &&Report<'_>| {
                         next.change.revision < revision
                             || next.change.revision == revision && self.ends_revision(at, revision)
                     };
-                    let due = std::iter::from_fn(|| ahead.next_if(is_due));
+                    let due = std::iter::from_fn(|| ahead.next_if(must_have_arrived));
                     let missed: Vec<_> = due
                         .filter(|known| !seen.contains(&(known.change.revision, known.change.key)))
                         .collect();
@@ -105,6 +111,7 @@ impl<'a> Watch<'a> {
                             Some(*last),
                         );
                     }
+                    // The previous version must be the key's last change before this revision.
                     if previous.is_some() {
                         sequence.check_version(
                             self.operation,

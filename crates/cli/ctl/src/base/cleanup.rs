@@ -78,17 +78,21 @@ pub fn on_signals() -> io::Result<()> {
         return Ok(());
     }
     let (mut receiver, sender) = UnixStream::pair()?;
-    let last = Arc::new(AtomicUsize::new(0));
+    let last_signal = Arc::new(AtomicUsize::new(0));
     for signal in [SIGINT, SIGTERM, SIGHUP].into_iter().filter(|signal| !is_ignored(*signal)) {
-        flag::register_usize(signal, Arc::clone(&last), signal as usize)?;
+        flag::register_usize(signal, Arc::clone(&last_signal), signal as usize)?;
         low_level::pipe::register(signal, sender.try_clone()?)?;
     }
+    // The default handlers would terminate the process before the cleanup.
     super::default_signals::suspend();
-    let wait = move || receiver.read_exact(&mut [0]).map(|()| end(last.load(Ordering::SeqCst) as i32));
+    let wait = move || {
+        receiver.read_exact(&mut [0]).map(|()| clean_up_and_exit(last_signal.load(Ordering::SeqCst) as i32))
+    };
     thread::Builder::new().name("cleanup".to_owned()).spawn(wait).map(drop)
 }
 
-fn end(signal: i32) {
+/// Cleans up all unfinished paths, and terminates the process as `signal` would have.
+fn clean_up_and_exit(signal: i32) {
     let list = list();
     // The command still runs, and can create a file during a removal, so each path is cleaned three times.
     for (path, clean) in list.iter().cycle().take(3 * list.len()) {

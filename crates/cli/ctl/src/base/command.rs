@@ -76,7 +76,7 @@ impl Call {
         self.path.first().copied().unwrap_or(self.root).name()
     }
 
-    /// Whether the command is in the group [`group::KEYS`].
+    /// Whether the command is one of the plain key commands, such as `get` and `put` ([`group::KEYS`]).
     pub(crate) fn is_for_keys(&self) -> bool {
         self.command().group == group::KEYS
     }
@@ -117,6 +117,9 @@ pub fn inherited(path: &[&'static Command]) -> Vec<&'static Command> {
     if let Some(last) = path.last().filter(|last| is_client(last)) {
         // etcdctl's commands do not check the cluster's ID, so they must not accept one.
         let connection = if is_etcdctl_alias(last) { &GLOBAL[..] } else { &CONNECTION[..] };
+        // A command's `shared` flags are inherited by the commands `below` it. Each ancestor that also has
+        // commands for files is replaced by a copy: the root shares the connection flags, and the others
+        // nothing.
         for (depth, above) in path.iter_mut().enumerate().filter(|(_, above)| !is_client(above)) {
             let shared = if depth == 0 { connection } else { &[] };
             *above = Box::leak(Box::new(Command { shared, ..**above }));

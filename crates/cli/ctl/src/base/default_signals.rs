@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock, Once};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
+/// True while no other code waits for the signals, so that the handlers of this file terminate the process.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
 /// Makes SIGINT and SIGTERM terminate the process from now on.

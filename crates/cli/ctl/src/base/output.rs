@@ -80,6 +80,7 @@ impl Output {
     /// The format does not support this result, or standard output is closed.
     pub(crate) fn show(&self, response: &Printable<'_>) -> Result<(), Failure> {
         let out = &mut Printer::new();
+        // `None` means that the format does not support this kind of response.
         let printed = match self.format {
             Format::Simple => {
                 simple::show(response, self.hex, self.value_only, out);
@@ -105,6 +106,7 @@ impl Output {
 /// Returns `None` if etcdctl does not support this format for the response.
 fn protobuf(response: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Failure> {
     let header = |header: &Option<ResponseHeader>| header.unwrap_or_default().encode_to_vec();
+    // A response with many keys is encoded one key at a time, so that it is not copied as a whole.
     let mut in_pieces = |pieces: Pieces<'_>| {
         pieces.for_each(|piece| out.bytes(piece).end_record());
         Ok(Some(()))

@@ -10,7 +10,8 @@ const REDRAW: Duration = Duration::from_millis(100);
 /// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value
 /// is dropped.
 pub struct Line {
-    drawn: Option<Instant>,
+    /// When the line was last drawn.
+    drawn_at: Option<Instant>,
     is_shown: bool,
 }
 
@@ -18,7 +19,7 @@ impl Line {
     /// A line that is not drawn yet.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Line {
-        Line { drawn: None, is_shown: tty::stderr().is_screen() }
+        Line { drawn_at: None, is_shown: tty::stderr().is_screen() }
     }
 
     /// Shows that `done` of the `total` bytes of a phase are processed.
@@ -26,9 +27,10 @@ impl Line {
         if !self.is_shown {
             return;
         }
-        let is_due = self.drawn.is_none_or(|drawn| drawn.elapsed() >= REDRAW);
-        if is_due || done == 0 {
-            self.drawn = Some(Instant::now());
+        let is_redraw_due = self.drawn_at.is_none_or(|drawn_at| drawn_at.elapsed() >= REDRAW);
+        // The start of a phase is always drawn.
+        if is_redraw_due || done == 0 {
+            self.drawn_at = Some(Instant::now());
             tty::stderr().progress(&text(phase, done, total));
         }
     }
@@ -36,7 +38,7 @@ impl Line {
 
 impl Drop for Line {
     fn drop(&mut self) {
-        if self.drawn.is_some() {
+        if self.drawn_at.is_some() {
             tty::stderr().progress("");
         }
     }

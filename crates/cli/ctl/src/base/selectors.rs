@@ -40,6 +40,7 @@ pub(crate) fn check(flags: &Flags) -> Result<(), Failure> {
     if let Some(flag) = NEVER_EMPTY.into_iter().find(|flag| flags.each(flag).contains(&"")) {
         return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
     }
+    // `each` returns all values of a repeated flag, and `text` only the last one.
     let has_several = |flag: &&str| flags.each(flag).iter().any(|value| *value != flags.text(flag));
     match SINGLE.into_iter().find(has_several) {
         Some(flag) => {

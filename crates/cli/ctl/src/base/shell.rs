@@ -1,6 +1,7 @@
 //! Command lines that are printed to be pasted into a shell.
 
 use go_compat::flags::Flags;
+// `word` quotes bytes as one word of a shell.
 pub(crate) use tty::shell::word;
 
 /// Returns the connection flags of a command line, each after a space, so that a printed command connects in
@@ -25,6 +26,7 @@ pub(crate) fn connection_flags(flags: &Flags) -> String {
     ];
     let flag = |name: &str| {
         let value = match flags.text(name) {
+            // Without `--password`, the value of `--user` can be `name:password`.
             user if name == "user" && flags.text("password").is_empty() => {
                 user.split(':').next().unwrap_or(user)
             }

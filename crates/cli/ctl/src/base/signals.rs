@@ -19,6 +19,7 @@ impl Signals {
         let interrupt = SignalKind::interrupt();
         let terminate = SignalKind::terminate();
         let signals = Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? };
+        // Disable the fallback handlers, which terminate the process on these signals.
         crate::base::default_signals::suspend();
         Ok(signals)
     }

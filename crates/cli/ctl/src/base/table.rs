@@ -9,7 +9,7 @@ use super::terminal;
 const GAP: usize = 2;
 
 /// The width below which a cell is not shortened.
-const SHORTEST: usize = 24;
+const MIN_CELL_WIDTH: usize = 24;
 
 /// A table of human-readable cells.
 pub(crate) struct Table {
@@ -54,7 +54,8 @@ impl Table {
             let table = tables.last_mut().expect("there is one from the start");
             let before: usize = table.iter().map(|at| self.width(*at) + GAP).sum();
             // The last column can be shortened.
-            let needed = if Some(&at) == used.last() { self.width(at).min(SHORTEST) } else { self.width(at) };
+            let needed =
+                if Some(&at) == used.last() { self.width(at).min(MIN_CELL_WIDTH) } else { self.width(at) };
             if before + needed <= width || table.len() < 2 {
                 table.push(at);
             } else {
@@ -84,7 +85,7 @@ impl Table {
         if let Some((last, before)) = widths.split_last_mut() {
             *last = max_width
                 .saturating_sub(before.iter().map(|width| width + GAP).sum())
-                .max(SHORTEST)
+                .max(MIN_CELL_WIDTH)
                 .min(*last);
         }
         let mut line = String::new();

@@ -7,6 +7,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwins
 /// The columns of the terminal; none if standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
     let columns = tcgetwinsize(tty::stdout()).map_or(0, |size| usize::from(size.ws_col));
+    // A terminal that reports no size is assumed to have 80 columns.
     tty::stdout().is_terminal().then_some(if columns == 0 { 80 } else { columns })
 }
 

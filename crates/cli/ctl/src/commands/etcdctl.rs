@@ -1,5 +1,5 @@
-//! The table of etcdctl's commands, with their flags and help. Each family, such as `kv` or `member`, has a
-//! file.
+//! The table of etcdctl's commands, with their flags and help. The submodules implement them. In a
+//! [`Command`], `below` has the subcommands, and `shared` the flags that the subcommands inherit.
 
 mod auth;
 mod check;

@@ -20,6 +20,8 @@ use crate::base::output::Printable;
 
 pub(crate) static COMMANDS: &[Command] = &[GET, PUT, DEL, LS, WATCH, EXPORT, IMPORT];
 
+/// The flags of `cairn get`: `--at`, `--show-secrets`, `--yaml` and `--raw`, followed by etcdctl's. `--rev`
+/// is hidden, since `--at` covers it.
 static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 4] = {
     let mut flags = [RAW; kv::GET_FLAGS.len() + 4];
     (flags[0], flags[1]) = (text("at", AT), SHOW_SECRETS);

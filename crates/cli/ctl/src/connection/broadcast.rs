@@ -1,4 +1,5 @@
-//! Sends one request to all members and replicas of [`Cluster::reach_members_and_replicas`].
+//! Sends one request to all members and replicas of a cluster, over the connections that
+//! [`Cluster::reach_members_and_replicas`] has opened.
 
 use api::UnaryRequest;
 
@@ -30,6 +31,7 @@ impl<R> Responses<R> {
         request: Q,
     ) -> Result<Self, Failure> {
         let links = processes.iter().filter_map(|one| one.link.as_ref().ok());
+        // A result is `None` if its process is much slower than the fastest one.
         let results = cluster.gather(links.map(|link| link.send(request.clone()))).await;
         let mut by_name = Vec::new();
         let mut refusal = None;

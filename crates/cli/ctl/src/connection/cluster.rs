@@ -115,6 +115,8 @@ impl Cluster {
         Cluster::connect_by(call, Needs::Quorum, find).await
     }
 
+    /// Reads the settings, and lets `find` choose the connection. `find` gets the ID in `--cluster`, and its
+    /// second result is passed on to the caller.
     async fn connect_by<T>(
         call: &mut Call,
         needs: Needs,
@@ -126,6 +128,8 @@ impl Cluster {
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
+        // Like any client, the commands for keys cannot read compacted revisions that `--keep-history`
+        // retains, unless `--at` is given.
         let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
         let confirms_status = call.is_for_keys() && needs != Needs::Response;
         let mut settings = Settings { user_agent, reads_kept_history, confirms_status, ..settings };
@@ -222,8 +226,8 @@ impl Cluster {
         }
     }
 
-    /// Fails unless the member matches all fingerprints. If their revisions are compacted, only a connection
-    /// that `is_new` is refused.
+    /// Fails unless the member matches all fingerprints. A fingerprint whose revision is compacted cannot be
+    /// checked. It is skipped, unless the connection `is_new` and a write depends on that fingerprint.
     async fn check_history(&self, link: &Link, is_new: bool) -> Result<(), Failure> {
         let refusal = |why: &str| Err(Failure::new(ERROR, format!("{} {why}", link.endpoint)));
         let other = "now serves a cluster with the same ID but another history, such as a restored copy; \
@@ -254,13 +258,14 @@ impl Cluster {
     /// another member.
     pub(crate) async fn refresh(&self) -> Result<(), Failure> {
         let response = self.send(StatusRequest {}).await;
+        // A user who may not read the status continues with the last known one.
         let status = self.link().or_last_status(response).map_err(failure)?;
         check_identities(&[(self.link().endpoint, status.header.unwrap_or_default())], Some(self.id))?;
         self.link.borrow_mut().status.errors = status.errors;
         if self.link().data_problem().is_some() {
             self.reconnect().await?;
         }
-        self.unless_current("the command has stopped")
+        self.fail_unless_current("the command has stopped")
     }
 
     /// As [`Cluster::refresh`], and also checks the fingerprints, because behind a proxy an open connection
@@ -283,21 +288,22 @@ impl Cluster {
     /// Fails unless the data of the member in use is current. For commands that are useless or harmful with
     /// other data.
     pub(crate) fn require_current(&self) -> Result<(), Failure> {
-        self.unless_current("nothing was done")
+        self.fail_unless_current("nothing was done")
     }
 
     /// Returns the result of a command that has printed its output: a failure if the member's data may be
     /// stale or corrupt.
     pub(crate) fn finish(&self) -> Result<(), Failure> {
         let is_old = self.link().data_problem() == Some(DataProblem::NoQuorum);
-        self.unless_current(if is_old {
+        self.fail_unless_current(if is_old {
             "this output may be out of date"
         } else {
             "this output may be wrong"
         })
     }
 
-    fn unless_current(&self, consequence: &str) -> Result<(), Failure> {
+    /// Fails if the member's data may be stale or corrupt. The message begins with `consequence`.
+    fn fail_unless_current(&self, consequence: &str) -> Result<(), Failure> {
         let link = self.link();
         let why = match link.data_problem() {
             None => return Ok(()),
@@ -339,6 +345,7 @@ impl Cluster {
         let mut all = Vec::from_iter(members.iter().chain(replicas).map(|row| ServerLink::of(row, &scan)));
         let overviews =
             Vec::from_iter(members.iter().chain(replicas).filter_map(|row| row.overview.as_ref().ok()));
+        // Each server reports the replicas that it knows. This keeps the newest report about each replica.
         let reported = api::diagnosis::replicas::newest(&overviews).into_values();
         let unnamed = reported.filter(|one| replicas.iter().all(|row| row.listed.id != one.id));
         all.extend(join_all(unnamed.map(|replica| self.reach_replica(replica))).await);
@@ -359,6 +366,7 @@ impl Cluster {
         let uses_tls =
             endpoint.starts_with("https://") || settings.secure && !endpoint.starts_with("http://");
         let attempts = replica.client_urls.iter().map(|url| async move {
+            // Do not send a password or token without TLS to a URL that the user has not named.
             if has_secret && uses_tls && url.starts_with("http://") && !settings.endpoints.contains(url) {
                 return Err(format!("not asked, because the login at {url} would lack TLS: to allow that, add it to --endpoints"));
             }
@@ -423,6 +431,8 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
         if needs == Needs::Voter && link.is_learner() {
             return Err(Failure::new(ERROR, learner_refusal(endpoint, "write")));
         }
+        // Unless the first status response has already confirmed that the member is up to date, check that
+        // now.
         if needs_quorum && link.confirmation.is_none() {
             link.catch_up().await?;
         }
@@ -441,6 +451,7 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
     // `max_by_key` returns the last of equal elements, so the reversed order prefers the endpoint that was
     // named first.
     let best = results.iter().flatten().flatten().rev().max_by_key(|(link, rpc_support)| {
+        // Among members with a quorum, voters are preferred. Among the others, the newest data is.
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
         // A serializable read confirms no quorum. A member without a leader may have been cut off for long,
         // so it comes last.

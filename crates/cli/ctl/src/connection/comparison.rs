@@ -31,14 +31,14 @@ const POLL: Duration = Duration::from_millis(50);
 /// The number of roles that are requested from a member concurrently.
 const ROLES_AT_ONCE: usize = 32;
 /// The most facts that a message lists for each group of members.
-const NAMED: usize = 3;
+const MAX_LISTED_FACTS: usize = 3;
 
 /// What is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Members,
-    /// etcd serves this subject through the Raft log, as it does alarms and roles. etcd 3.4 panics at the
-    /// entry that reads the auth revision.
+    /// etcd reads the auth revision by proposing a Raft entry, as it does for alarms and roles. An etcd 3.4
+    /// member panics when it applies that entry, so this subject must not be compared if a member runs 3.4.
     AuthRevision,
     Revision,
     Leases,
@@ -84,13 +84,17 @@ impl Difference {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups = self.only.iter().map(|(names, facts)| {
-            let more = if facts.len() > NAMED {
-                format!(" and {} more", facts.len() - NAMED)
+            let more = if facts.len() > MAX_LISTED_FACTS {
+                format!(" and {} more", facts.len() - MAX_LISTED_FACTS)
             } else {
                 String::new()
             };
             let verb = if names.len() == 1 { "has" } else { "have" };
-            format!("only {} {verb} {}{more}", names.join(", "), facts[..facts.len().min(NAMED)].join(", "))
+            format!(
+                "only {} {verb} {}{more}",
+                names.join(", "),
+                facts[..facts.len().min(MAX_LISTED_FACTS)].join(", ")
+            )
         });
         write!(
             f,
@@ -136,10 +140,11 @@ async fn compare_one(
     let mut members = Vec::from_iter(members);
     let mut rounds = Vec::new();
     let mut gap = None;
-    let mut goal = 0;
+    // The Raft index that each member must have applied before it is read in the next round.
+    let mut goal_index = 0;
     loop {
         let readings = members.iter().map(|(_, link)| async move {
-            catch_up(link, goal, max_wait).await?;
+            catch_up(link, goal_index, max_wait).await?;
             let read = timeout(max_wait, read(link, subject)).await.unwrap_or(Err(Error::Late));
             read.map_err(reason)
         });
@@ -161,14 +166,15 @@ async fn compare_one(
         // others.
         let mut has_status = statuses.iter().map(Result::is_ok);
         members.retain(|_| has_status.next() == Some(true));
-        goal = statuses.iter().flatten().map(|status| status.raft_index).max().unwrap_or(0);
+        goal_index = statuses.iter().flatten().map(|status| status.raft_index).max().unwrap_or(0);
     }
 }
 
-/// Waits until a member has applied the entry `goal`.
-async fn catch_up(link: &Link, goal: u64, max_wait: Duration) -> Result<(), String> {
+/// Waits until a member has applied the entry `goal_index`.
+async fn catch_up(link: &Link, goal_index: u64, max_wait: Duration) -> Result<(), String> {
     let until = Instant::now() + max_wait;
-    while goal > 0 && link.send(StatusRequest {}).await.map_err(reason)?.raft_applied_index < goal {
+    while goal_index > 0 && link.send(StatusRequest {}).await.map_err(reason)?.raft_applied_index < goal_index
+    {
         if Instant::now() > until {
             return Err("it is behind the other members".to_owned());
         }
@@ -190,6 +196,7 @@ fn lasting_differences(rounds: &[Round<'_>]) -> BTreeMap<Vec<String>, Vec<String
             only.entry(holders.map(|name| (*name).to_owned()).collect()).or_default().push(fact.clone());
         }
     }
+    // Drop the facts that no member had in every round.
     only.remove(&Vec::new());
     only
 }
@@ -202,6 +209,7 @@ async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
             format!("the {role} {:x} at {}", member.id, human::one_line(&member.peer_ur_ls.join(",")))
         })),
         Subject::AuthRevision => {
+            // etcd's overview has no auth revision.
             let revision = match link.overview().await?.auth_revision {
                 0 => link.send(AuthStatusRequest {}).await?.auth_revision,
                 revision => revision,
@@ -264,10 +272,10 @@ mod tests {
         let mut lifetimes = Vec::from_iter((0..60).map(|granted| granted..granted + 1 + random.below(12)));
         lifetimes[0].end = usize::MAX;
         let mut rounds = Vec::new();
-        let mut goal = 0;
+        let mut goal_index = 0;
         for _ in 0..ROUNDS {
-            let applied = ["a", "b", "c"].map(|name| (name, goal + random.below(10)));
-            goal = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
+            let applied = ["a", "b", "c"].map(|name| (name, goal_index + random.below(10)));
+            goal_index = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
             rounds.push(Round::from(applied.map(|(name, index)| {
                 let has = |lease: &usize| {
                     lifetimes[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped)

@@ -58,6 +58,7 @@ impl Call {
     /// Only under the name `cairn` is that wait limited.
     pub(crate) async fn connect_waiting(&mut self) -> Result<Connected, Failure> {
         let (settings, output) = self.settings().await?;
+        // Under the name `cairn`, this prints why no endpoint responds, and fails after the limit.
         waiting::for_member(self, &settings).await?;
         let client = self.client(&settings).await?;
         let max_wait = waiting::limit(self);

@@ -17,7 +17,8 @@ use crate::base::client::Error;
 /// The number of keys in one response.
 const PAGE: i64 = 500;
 
-/// A request for a past state, with the checksum of its response.
+/// A request for a past state, with the checksum of its response. A [`PlanSum`] is a checksum of keys and
+/// their versions, and also identifies the plan of an undo.
 #[derive(Clone)]
 pub(crate) enum Fingerprint {
     /// The first key that a revision changed.
@@ -102,9 +103,11 @@ pub(crate) async fn read_keys(
 
 async fn first_change(link: &Link, revision: i64) -> Result<PlanSum, Error> {
     let (key, range_end) = range(&Bytes::new(), false);
+    // The diff runs backwards, as for an undo of this revision, and covers all keys.
     let request =
         DiffRequest { key, range_end, from_revision: revision, to_revision: revision - 1, keys_only: false };
     let mut sum = PlanSum::default();
+    // An error from the visitor only stops the reading.
     let stop_at_first = |part: Vec<Difference>| {
         let Some(first) = part.first() else { return Ok(()) };
         add_difference(&mut sum, first);

@@ -22,6 +22,7 @@ pub(crate) enum DataProblem {
     Damaged,
     /// Members have different data, and no majority shows which one is damaged.
     Disputed,
+    /// The member could not confirm with a quorum that it is up to date.
     NoQuorum,
 }
 
@@ -127,6 +128,8 @@ impl Link {
         let has_alarm = |member: u64, kind: &str| {
             self.status.errors.iter().any(|error| error.trim() == format!("memberID:{member} alarm:{kind}"))
         };
+        // REPAIR_BLOCKED means that the member is damaged and cannot repair itself. A CORRUPT alarm with the
+        // ID 0, or without an ID, blames no particular member.
         let id = self.header().member_id;
         if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
             Some(DataProblem::Damaged)
@@ -191,6 +194,7 @@ impl Link {
     /// Ranks the member by how many of Cairn's own RPCs it supports: 0 for etcd, 1 for a release without
     /// `Log`, and 2 for all.
     pub(super) async fn rpc_support(&self) -> u8 {
+        // Only releases with all RPCs send a confirmation.
         if self.confirmation.is_some() {
             return 2;
         }
@@ -244,6 +248,7 @@ async fn login_failure(settings: &Settings, http: &tls::Client, endpoint: &str, 
         _ if error.is(api::Error::NotSupportedForLearner) => learner_refusal(endpoint, "check a password"),
         _ if error.is_unavailable() => {
             let rule = "a login with a password needs a quorum, but a client certificate works without one";
+            // The member's metrics, which need no login, show whether it has lost its quorum.
             match lost_quorum::report(settings, http, endpoint).await {
                 Some(report) => format!("{report}. Start or reconnect the other members to log in: {rule}"),
                 None => format!("the login at {endpoint} did not complete ({error}): {rule}"),

@@ -13,9 +13,11 @@ pub(super) async fn report(settings: &Settings, http: &tls::Client, endpoint: &s
 fn describe(metrics: &str) -> Option<String> {
     let series = |name: &'static str| metrics.lines().filter_map(move |line| line.strip_prefix(name));
     let value = |name| series(name).find_map(|rest| rest.strip_prefix(' ')?.parse::<f64>().ok());
-    // The ID is the last label. Removed and inactive members have the value 0.
+    // Parses the member ID in the last label of a series whose value is 1. The series of removed and
+    // disconnected members have the value 0, and are skipped.
     let id = |rest: &str| u64::from_str_radix(rest.strip_suffix("\"} 1")?.rsplit('"').next()?, 16).ok();
     let ids = |name| Vec::from_iter(series(name).filter_map(id));
+    // A replica is not part of the quorum, so it cannot report its loss.
     if value("etcd_server_has_leader")? != 0.0 || value("cairn_server_is_replica") == Some(1.0) {
         return None;
     }

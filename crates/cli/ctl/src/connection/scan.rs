@@ -61,7 +61,8 @@ pub(crate) struct ClusterScanner {
     /// False if the identity of a member is enough, and its status is not needed. etcd 3.6.4 returns its
     /// status only to root.
     pub(crate) needs_status: bool,
-    /// The TLS client for [`ClusterScanner::why_not_serving`].
+    /// The TLS client for an *inquiry*: the HTTP request with which [`ClusterScanner::why_not_serving`] gets
+    /// the state of a starting server.
     inquiry: tls::Client,
     /// The TLS client for `/metrics`.
     pub(super) http: tls::Client,
@@ -79,7 +80,8 @@ impl ClusterScanner {
             // For the command `slow`, the slowest process has the most important report.
             waits_full_timeout: call.flags.is_given("command-timeout") || call.name == "slow",
             needs_status: !call.is_for_keys(),
-            // A port for gRPC alone refuses a handshake without h2.
+            // These are the ALPN protocols. h2 is among them because a port that serves only gRPC refuses a
+            // handshake without it.
             inquiry: settings.tls.speaking(&["http/1.1", "h2", tls::INQUIRY]),
             http: settings.tls.speaking(&["http/1.1"]),
             settings: Settings { report, ..settings },
@@ -100,8 +102,8 @@ impl ClusterScanner {
         self.complete(opened, None, true).await
     }
 
-    /// Adds advice to the failure of a scan if nothing listens at the named endpoints. Usually a member
-    /// reports the next step, but here none runs.
+    /// Adds advice to the failure of a scan if nothing listens at the named endpoints. Advice usually comes
+    /// from a member's overview, but here no member runs.
     pub(crate) async fn with_advice(&self, mut failure: Failure) -> Failure {
         let dials = self.settings.endpoints.iter().map(|address| client::is_listening(address, GRACE));
         if let Some(why) = &mut failure.message
@@ -133,6 +135,8 @@ impl ClusterScanner {
         self.complete(opened, address, visits_members).await
     }
 
+    /// Completes a scan from the connections to the named endpoints: chooses the anchor unless its address is
+    /// given, and visits the members that are still missing.
     async fn complete(
         &self,
         mut opened: Opened,
@@ -150,10 +154,13 @@ impl ClusterScanner {
             own.members = anchor.members().await.map_err(failure)?;
         }
         let has_learner = own.members.iter().any(|member| member.is_learner);
+        // A learner refuses logins, so it needs a token from a voter.
         let token = if has_learner { self.token(&anchor).await } else { None };
+        // What the anchor has learned from the other members over its peer connections.
         let reports = twins::reports(&anchor).await;
         mark_twins(&anchor, &reports, &opened, &mut visits).await;
 
+        // A preliminary topology shows which members have not responded at a named endpoint.
         let first = Topology::of(&address, &own, &visits, &reports);
         let needs_members = visits_members || !own.is_replica();
         let missing = first.members.into_iter().filter(|row| needs_members && row.absence.is_some());
@@ -282,6 +289,7 @@ fn by_address(
     pairs.collect()
 }
 
+/// Sets `is_twin` for each visited process that has the anchor's cluster ID but belongs to another cluster.
 async fn mark_twins(anchor: &Link, reports: &[MemberReport], opened: &Opened, visits: &mut [Visit]) {
     join_all(visits.iter_mut().map(|visit| async move {
         if let Found::Process(process) = &mut visit.found

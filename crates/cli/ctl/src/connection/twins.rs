@@ -26,9 +26,11 @@ pub(crate) async fn reports(link: &Link) -> Vec<MemberReport> {
 /// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of
 /// `one`, or empty.
 pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) -> bool {
+    // A confirmation is the part of a status response in which a member states that it is up to date.
     if let Some((one, other)) = one.confirmation.zip(other.confirmation) {
-        // Members that follow the same leader process belong to one cluster. Otherwise a comparison is
-        // needed, for which only root has the permission.
+        // Members that follow the same leader process belong to one cluster. (`leader_process` is the number
+        // that identifies the leader's process, or 0.) Otherwise a comparison is needed. Only root has the
+        // permission for it, so for other users there is no evidence.
         if one.leader_process != 0 && one.leader_process == other.leader_process || !one.is_root {
             return false;
         }
@@ -38,6 +40,7 @@ pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) 
     timeout(limit, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
 }
 
+/// Returns whether the links lead to twins, or `None` if there is no evidence either way.
 async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<bool> {
     if !one.is_cairn || !other.is_cairn {
         let (first, second) = tokio::join!(is_ahead(one, other), is_ahead(other, one));
@@ -63,6 +66,7 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
         return None;
     }
     let revision = before.header?.revision.min(found.header?.revision);
+    // Compare the change that the newest common revision has made.
     if Fingerprint::change(one, revision).await?.is_matched_by(other).await.ok()? {
         return Some(false);
     }
@@ -89,8 +93,8 @@ fn id(overview: &OverviewResponse) -> u64 {
     overview.header.unwrap_or_default().member_id
 }
 
-/// Whether two overviews have the same process number. etcd reports none, so all etcd members count as the
-/// same process.
+/// Whether two overviews have the same process number, which identifies one run of a server. etcd reports
+/// none, so all etcd members count as the same process.
 pub(crate) fn is_same_process(one: &OverviewResponse, other: &OverviewResponse) -> bool {
     one.process == other.process
 }

@@ -14,9 +14,11 @@ use crate::base::client::{Client, Error, Settings};
 use crate::base::command::{Call, is_etcdctl_alias};
 use crate::base::failure::{BAD_CONNECTION, Failure};
 
+/// The default limit of the wait.
 const LIMIT: Duration = Duration::from_secs(20);
 /// The pause before each diagnosis, and the timeout of its requests.
-const DIAGNOSIS: Duration = Duration::from_secs(2);
+const DIAGNOSIS_TIME: Duration = Duration::from_secs(2);
+/// The pause between attempts to reach an endpoint.
 const RETRY: Duration = Duration::from_millis(250);
 
 /// How long a command waits for a member. Call this after the settings are read. Under the name `etcdctl`, or
@@ -38,7 +40,7 @@ pub(crate) async fn for_member(call: &Call, settings: &Settings) -> Result<(), F
     let mut cause = None;
     let explaining = async {
         loop {
-            sleep(DIAGNOSIS.min(limit / 2)).await;
+            sleep(DIAGNOSIS_TIME.min(limit / 2)).await;
             let found = diagnose(&scanner).await;
             if cause.as_ref() != Some(&found) {
                 eprintln!("Waiting for up to {}: {found}", show_duration(limit));
@@ -70,8 +72,9 @@ async fn response(settings: Settings) -> Result<(), Error> {
 
 /// Why the endpoints do not respond.
 pub(super) async fn diagnose(scanner: &ClusterScanner) -> String {
-    let settings = &Settings { dial_timeout: DIAGNOSIS, ..scanner.settings.clone() };
+    let settings = &Settings { dial_timeout: DIAGNOSIS_TIME, ..scanner.settings.clone() };
     let causes = settings.endpoints.iter().map(async |endpoint| {
+        // A server that is still starting reports what it waits for.
         if let Some(start) = scanner.why_not_serving(endpoint).await {
             return start;
         }

@@ -40,19 +40,20 @@ impl<'a> ReplicaAuthors<'a> {
             all.retain(|one| one.is_replica);
             self.replicas = Some(all);
         }
-        let names = |entry: &str, replica: &ServerLink| {
+        // Whether an entry of `unreachable`, which has the form `name: reason`, is about this replica.
+        let is_about = |entry: &str, replica: &ServerLink| {
             human::one_line(entry).starts_with(&format!("{}: ", replica.name))
         };
         let connected = self.replicas.iter_mut().flatten().filter(|one| one.link.is_ok());
         let wanted =
-            Vec::from_iter(connected.filter(|one| unreachable.iter().any(|entry| names(entry, one))));
+            Vec::from_iter(connected.filter(|one| unreachable.iter().any(|entry| is_about(entry, one))));
         let links = wanted.iter().filter_map(|one| one.link.as_ref().ok());
         let results = join_all(links.map(|link| link.send(request.clone()))).await;
         let mut responses = Vec::new();
         for (replica, result) in wanted.into_iter().zip(results) {
             match result {
                 Ok(response) => {
-                    unreachable.retain(|entry| !names(entry, replica));
+                    unreachable.retain(|entry| !is_about(entry, replica));
                     responses.push(response);
                 }
                 Err(error) => replica.link = Err(reason(error)),

@@ -66,6 +66,7 @@ impl Location {
         let root = Objects::open(&self.url, &tls::Client::default())?;
         let keys = Keys::read(&self.key_file)?;
         root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
+        // `Store` is the bucket or directory of the backups, with the keys that decrypt them.
         Ok(Store { root, keys, cluster: None, report: |text| eprintln!("{text}") })
     }
 

@@ -20,8 +20,8 @@ const FIRST_KEYS: i64 = 16;
 const MAX_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
 
-/// The size in bytes of the next page, after a page of `bytes` that needed the time `took`. On a slow link,
-/// this is what arrives in half of the timeout.
+/// The size in bytes of the next page, after a page of `bytes` that needed the time `took`. On a slow
+/// network, the size is reduced to what can arrive in half of the timeout.
 fn next_bytes(bytes: usize, took: Duration, timeout: Duration) -> i64 {
     ((bytes as f64 * timeout.div_duration_f64(2 * took)) as i64).clamp(PAGE_BYTES / 8, PAGE_BYTES)
 }
@@ -32,6 +32,7 @@ pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.message().contains("decoded message length too large"))
 }
 
+/// A reader of all keys with a prefix, which adapts the page size to the values and the network.
 pub(crate) struct Pages<'a> {
     cluster: &'a Cluster,
     prefix: Bytes,

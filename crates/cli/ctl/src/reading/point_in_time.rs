@@ -66,6 +66,8 @@ impl<'a> RevisionFlag<'a> {
     /// Finds the revision at `time`, and echoes it together with the time that the member used.
     pub(crate) async fn resolve(self, cluster: &Cluster, time: Time) -> Result<i64, Error> {
         let MomentResponse { revision, rounded_to, .. } = revision_at(cluster, time).await?;
+        // `rounded_to` is the earlier time whose revision the member has returned instead, or 0 if it knows
+        // the exact time.
         let rounded = match rounded_to {
             0 => String::new(),
             seconds => format!(", as of {} (old times are rounded down)", Time { seconds, ..time }),
@@ -81,8 +83,9 @@ impl<'a> RevisionFlag<'a> {
             PointInTime::Revision(revision) => return Ok(revision),
             PointInTime::Time(time) => time,
         };
-        // Members thin out their samples of old times to one per minute, hour and day. So the time is rounded
-        // up to each of these units, until the member's sample is not before it.
+        // A member records samples of which revision was current at which time. It thins out old samples to
+        // one per minute, hour and day. So the time is rounded up to each of these units, until the member's
+        // sample is not before it.
         for step in [1, 60, 3_600, 86_400] {
             let end = Time { seconds: time.seconds + (-time.seconds).rem_euclid(step), ..time };
             let found =
@@ -146,6 +149,7 @@ impl<'a> RevisionFlag<'a> {
         eprintln!("--{} {:?} means {time}{rounded}: {meaning}", self.flag, self.text);
     }
 
+    /// The failure for a time whose revision cannot be found.
     pub(crate) fn unknown(self, time: Time, why: &str) -> Failure {
         Failure::new(ERROR, format!("--{} {:?} means {time}, but {why}", self.flag, self.text))
     }
@@ -176,6 +180,8 @@ async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Er
 /// As [`failure`], for a request with a revision that may be compacted or in the future.
 pub(crate) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
     if error.is(api::Error::FutureRev) {
+        // If the member's data is stale, the revision may exist elsewhere, so the staleness is reported
+        // instead.
         let stale = cluster.finish().err();
         return stale.unwrap_or_else(|| {
             Failure::new(ERROR, format!("{error}; the current revision is {}", cluster.revision))

@@ -40,6 +40,7 @@ impl Versions for Cluster {
 
 impl Versions for mvcc::Store {
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
+        // `records: Some(usize::MAX)` requests the stored values too, without a limit on their size.
         let found = self.versions(&mvcc::VersionsQuery { key, before, limit: 1, records: Some(usize::MAX) });
         Ok(found.map_err(|error| error.to_string())?.versions.first().map(|newest| Version {
             revision: newest.info.mod_revision.main,

@@ -22,7 +22,9 @@ use crate::connection::link::failure;
 #[derive(Clone, Default)]
 pub(crate) struct Scope {
     pub(crate) prefix: Bytes,
+    /// Whether `prefix` is a single key (`--exact`).
     pub(crate) is_exact: bool,
+    /// The API server's root, and the values of `--namespace`, `--kind` and `--exclude`.
     pub(crate) selection: Selection,
     /// The value of `--crd`.
     pub(crate) definition: String,
@@ -42,6 +44,7 @@ impl Scope {
             excluded: excluded.collect(),
         };
         let definition = call.flags.text("crd").to_owned();
+        // `is_of_objects` is true if a namespace or a kind is selected.
         if !definition.is_empty() && selection.is_of_objects() {
             return Err(Failure::args("--crd cannot be used with --namespace or --kind"));
         }
@@ -89,9 +92,9 @@ impl Scope {
         let root = self.root_above(versions, &folder).await?;
         // A root or a tenant's prefix gets its trailing slash: `--etcd-prefix=/cp1` means /cp1/, and not
         // /cp10/ too. A printed command, which has `--plan`, keeps its prefix as it is.
-        let is_whole = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
+        let is_root_or_tenant = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
-        if is_whole && !is_literal && self.prefix != folder {
+        if is_root_or_tenant && !is_literal && self.prefix != folder {
             note = Some(format!(
                 "Using the prefix {}, with a trailing slash, because that is the prefix of a tenant or a \
                  Kubernetes API server.",
@@ -106,6 +109,8 @@ impl Scope {
                 human::one_line(name)
             )));
         }
+        // If no root was found, a prefix that is unrelated to the default root is assumed to be the root
+        // itself.
         let is_default =
             self.prefix.starts_with(ROOT.as_bytes()) || ROOT.as_bytes().starts_with(&self.prefix);
         match root {
@@ -147,10 +152,10 @@ impl Scope {
         for pair in pairs {
             // An object's name has no slash, so a slash in it shows that the key was parsed with the wrong
             // root.
-            let is_explained = self.path(pair).is_some_and(|path| !path.name.contains('/'));
+            let has_known_root = self.path(pair).is_some_and(|path| !path.name.contains('/'));
             let mut folders = roots::candidates(&pair.key);
             folders.retain(|folder| !tried.contains(folder));
-            if is_explained || folders.is_empty() || !roots::is_object(&pair.value) {
+            if has_known_root || folders.is_empty() || !roots::is_object(&pair.value) {
                 continue;
             }
             for folder in folders {
@@ -163,6 +168,7 @@ impl Scope {
         Ok(())
     }
 
+    /// Whether `--namespace`, `--kind` or `--crd` limits the scope to Kubernetes objects.
     fn is_of_objects(&self) -> bool {
         self.selection.is_of_objects() || !self.definition.is_empty()
     }
@@ -183,6 +189,7 @@ impl Scope {
         if !self.selection.is_of_objects() {
             return;
         }
+        // Three levels of folders cover the API group, the kind and the namespace.
         let request = UsageRequest {
             prefix: root.clone().into(),
             depth: 3,
@@ -244,6 +251,7 @@ impl Scope {
         let mut paths = difference.before.iter().chain(&difference.after).filter_map(|pair| self.path(pair));
         self.selection.kinds.is_empty()
             && paths.any(|path| {
+                // A prefix that parses as an object's path includes the kind, and so names it.
                 (path.is_lease() || path.is_event()) && Path::parse(path.root, &self.prefix).is_none()
             })
     }

@@ -7,8 +7,8 @@ use crate::base::client::Error;
 use crate::base::failure::Failure;
 use crate::connection::link::failure;
 
-/// Requests all pages of a usage listing, and joins them. `is_enough` is called with all parts after each
-/// page. It may drop some, and stops the listing by returning true.
+/// Requests all pages of a usage listing, and joins them. `is_enough` is called after each page with all
+/// entries (keys and folders) so far. It may drop some of them, and stops the listing by returning true.
 pub(crate) async fn pages(
     fetch_page: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
     is_enough: impl Fn(&mut Vec<Usage>) -> bool,

@@ -49,6 +49,7 @@ pub(crate) fn check_flags(call: &Call) -> Result<(), Failure> {
 /// Prints which cluster is about to be changed. Fails unless the member's data is current.
 pub(crate) async fn announce(cluster: &Cluster) -> Result<(), Failure> {
     cluster.require_current()?;
+    // Record a fingerprint, so that a reconnect cannot lead to a twin of the announced cluster.
     cluster.remember_revision(cluster.revision).await;
     let members = cluster.link().members().await.map_err(failure)?;
     let names: BTreeSet<String> = members.into_iter().map(|member| member.name).collect();

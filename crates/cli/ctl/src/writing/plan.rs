@@ -15,8 +15,11 @@ use crate::connection::differences::{self, is_same};
 /// What happens to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
+    /// The key is missing, and is created again.
     PutBack,
+    /// The key exists, and gets the wanted value.
     Change,
+    /// The key exists, but did not in the wanted state.
     Delete,
     /// Skipped: the key belongs to a lock or an election. Deleting it would let in a second holder, and
     /// putting it back would block the lock.
@@ -28,7 +31,7 @@ pub(crate) enum Action {
     /// version is left.
     Terminating,
     /// Skipped: the key holds an encrypted Kubernetes object that has changed, either by an ordinary update
-    /// or by a mark for deletion.
+    /// or by a mark for deletion. Encryption hides which of the two it was.
     MaybeMarked,
     /// Skipped: the key has a live lease, or would get one. Some clients build locks and elections from such
     /// keys, under any name.
@@ -112,9 +115,10 @@ pub(crate) struct Rules {
     pub(crate) include_leased: bool,
     /// The keys of `--overwrite`.
     pub(crate) named: BTreeSet<Bytes>,
-    /// Whether `--exact` names the only key. That allows writing a lock's key, of the form `NAME/LEASE`, for
-    /// which no undo command is ever printed. Any other key with a lease stays protected, because `log`
-    /// prints `--exact` for such keys without the user having chosen it.
+    /// Whether the undo is for a single key (`--exact`). If that is a lock's key, of the form `NAME/LEASE`,
+    /// it may be written: `log` never prints an undo command for a lock, so the user has chosen the key
+    /// deliberately. Other keys with a lease stay protected, because for those `log` prints commands with
+    /// `--exact`, which a user may merely paste.
     pub(crate) is_exact: bool,
 }
 
@@ -126,24 +130,25 @@ impl Rules {
         let Difference { before: now, after: mut wanted } = difference;
         let key =
             now.as_ref().or(wanted.as_ref()).filter(|pair| !is_compaction_counter(&pair.key))?.key.clone();
-        let [held_by, wanted_lease] = [&now, &wanted].map(|pair| pair.as_ref().map_or(0, |pair| pair.lease));
-        let is_gone = wanted_lease != 0 && !self.leases.contains(&wanted_lease);
-        if let Some(wanted) = wanted.as_mut().filter(|_| is_gone && self.without_lease) {
+        let [current_lease, wanted_lease] =
+            [&now, &wanted].map(|pair| pair.as_ref().map_or(0, |pair| pair.lease));
+        let is_lease_gone = wanted_lease != 0 && !self.leases.contains(&wanted_lease);
+        if let Some(wanted) = wanted.as_mut().filter(|_| is_lease_gone && self.without_lease) {
             wanted.lease = 0;
         }
-        let is_lock = is_lock(&key, held_by) || is_lock(&key, wanted_lease);
+        let is_lock = is_lock(&key, current_lease) || is_lock(&key, wanted_lease);
         let is_protected = !(self.named.contains(&key) || self.is_exact && is_lock);
-        let is_leased = self.leases.contains(&held_by) || self.leases.contains(&wanted_lease);
+        let is_leased = self.leases.contains(&current_lease) || self.leases.contains(&wanted_lease);
         let action = match (&now, &wanted) {
             (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
             _ if is_protected && is_lock => Action::Lock,
             _ if is_protected && is_leased && !self.include_leased => Action::Leased,
-            _ if is_gone && !self.without_lease => Action::Expired,
+            _ if is_lease_gone && !self.without_lease => Action::Expired,
             (None, _) => Action::PutBack,
             (Some(_), Some(_)) => Action::Change,
             (Some(_), None) => Action::Delete,
         };
-        let [created, was_created] =
+        let [created, wanted_created] =
             [&now, &wanted].map(|pair| pair.as_ref().map(|pair| pair.create_revision));
         let [size, wanted_size] =
             [&now, &wanted].map(|pair| pair.as_ref().map_or(0, KeyValue::encoded_len) as i64);
@@ -151,8 +156,8 @@ impl Rules {
         Some(Step {
             growth: wanted_size - size,
             replaced: size as u32,
-            loses_lease: is_gone && self.without_lease,
-            revives: created != was_created,
+            loses_lease: is_lease_gone && self.without_lease,
+            revives: created != wanted_created,
             ..step
         })
     }
@@ -160,8 +165,9 @@ impl Rules {
     /// Applies the rules again after a lease has expired.
     pub(crate) fn expire(&self, steps: &mut [Step]) {
         for step in steps.iter_mut().filter(|step| step.action.writes()) {
-            let is_gone = |wanted: &&mut KeyValue| wanted.lease != 0 && !self.leases.contains(&wanted.lease);
-            match step.wanted.as_mut().filter(is_gone) {
+            let is_lease_gone =
+                |wanted: &&mut KeyValue| wanted.lease != 0 && !self.leases.contains(&wanted.lease);
+            match step.wanted.as_mut().filter(is_lease_gone) {
                 Some(wanted) if self.without_lease => (wanted.lease, step.loses_lease) = (0, true),
                 Some(_) => step.action = Action::Expired,
                 None => {}

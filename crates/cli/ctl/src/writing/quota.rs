@@ -9,6 +9,7 @@ use crate::base::human;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
+/// The steps that write a key of this tenant.
 fn writes<'a>(tenant: &'a Tenant, steps: &'a [Step]) -> impl Iterator<Item = &'a Step> {
     steps.iter().filter(|step| step.action.writes() && step.key.starts_with(&tenant.prefix))
 }
@@ -17,8 +18,10 @@ fn advice(Tenant { name, .. }: &Tenant) -> String {
     format!("raise the quota with `cairn tenant set {name} --quota SIZE`")
 }
 
-/// For each tenant whose quota has no room for the growing steps, moves the steps that free space to the
-/// first stage. They need an earlier request, because a member does not subtract what the same request frees.
+/// Reorders the steps so that a tenant's quota does not refuse them. Steps are written by ascending `stage`,
+/// and different stages never share a request. If the steps that add bytes would exceed a tenant's quota, its
+/// steps that free bytes move to stage 0. They need an earlier request, because a member's quota check does
+/// not subtract the bytes that the same request frees.
 pub(crate) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
     for tenant in tenants {
         if tenant.bytes + writes(tenant, steps).map(|step| step.growth.max(0)).sum::<i64>() > tenant.quota {
@@ -48,8 +51,10 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
 pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> Failure {
     if error.is(api::Error::NoSpace)
         && let Ok(overview) = cluster.link().overview().await
+        // The cluster's own quota would have raised the alarm NOSPACE.
         && overview.alarms.is_empty()
     {
+        // Of the written tenants that have had writes refused, blame the one with the least room left.
         let refusing =
             overview.tenants.iter().filter(|one| one.refusals > 0 && writes(one, steps).next().is_some());
         if let Some(tenant) = refusing.min_by_key(|tenant| tenant.quota - tenant.bytes) {

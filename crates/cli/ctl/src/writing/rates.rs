@@ -24,10 +24,15 @@ const FIRST_BYTES: usize = 64 << 10;
 /// The write rates that apply to a command. The default is none.
 #[derive(Default)]
 pub(crate) struct Rates {
+    /// The tenants that have a write rate.
     tenants: Vec<Tenant>,
-    is_hidden: bool,
-    written: usize,
+    /// Whether the user may not list the tenants, so that any key may have an unknown rate.
+    are_rates_hidden: bool,
+    /// The bytes written so far to keys to which a rate may apply.
+    written_bytes: usize,
+    /// The total time of all requests and of the pauses after them.
     elapsed: Duration,
+    /// The time of the quickest request. A request that needs longer is assumed to have waited for the rate.
     quickest: Option<Duration>,
 }
 
@@ -35,29 +40,33 @@ impl Rates {
     /// `tenants` is `None` if the user may not list them.
     pub(crate) fn new(tenants: Option<&[Tenant]>) -> Rates {
         let limited = tenants.into_iter().flatten().filter(|tenant| tenant.write_rate > 0);
-        Rates { tenants: limited.cloned().collect(), is_hidden: tenants.is_none(), ..Rates::default() }
+        Rates { tenants: limited.cloned().collect(), are_rates_hidden: tenants.is_none(), ..Rates::default() }
     }
 
     /// The most bytes of a request that writes this key, if a rate may apply.
     pub(super) fn limit(&self, key: &[u8]) -> Option<usize> {
         let turn = |rate: f64| (rate * TURN.as_secs_f64()) as usize;
-        if self.is_hidden {
+        if self.are_rates_hidden {
             // The user may not read the rate, so a lower bound is used: a lower rate would not have admitted
             // what was written so far.
-            return Some(turn(self.written as f64 / (BURST + self.elapsed).as_secs_f64()).max(FIRST_BYTES));
+            return Some(
+                turn(self.written_bytes as f64 / (BURST + self.elapsed).as_secs_f64()).max(FIRST_BYTES),
+            );
         }
         let owners = self.tenants.iter().filter(|tenant| key.starts_with(&tenant.prefix));
         owners.map(|tenant| turn(tenant.write_rate as f64)).min()
     }
 
-    /// The pause before writing a value that is larger than one turn of a known rate. The pause lets the
-    /// value fit into the burst beside the other clients' writes. Only the bytes beyond the first burst
-    /// count.
+    /// The pause before writing a value that is larger than one turn of a known rate. During the pause the
+    /// rate's allowance refills, so that the value does not delay other clients. The pause is 1.5 times the
+    /// time that the rate needs for the value, but the command's first [`BURST`] of bytes needs no pause.
     pub(super) fn pause_before(&self, key: &[u8], bytes: usize) -> Duration {
-        let limit = self.limit(key).filter(|limit| bytes > *limit && self.written > 0 && !self.is_hidden);
+        let limit = self
+            .limit(key)
+            .filter(|limit| bytes > *limit && self.written_bytes > 0 && !self.are_rates_hidden);
         limit.map_or(Duration::ZERO, |limit| {
             let time = |bytes: usize| TURN.mul_f64(bytes as f64 / limit.max(1) as f64);
-            time(self.written + bytes).saturating_sub(BURST).min(time(bytes)) * 3 / 2
+            time(self.written_bytes + bytes).saturating_sub(BURST).min(time(bytes)) * 3 / 2
         })
     }
 
@@ -67,7 +76,7 @@ impl Rates {
         let quickest = *self.quickest.insert(self.quickest.unwrap_or(took).min(took));
         let waited = took.saturating_sub(quickest);
         let pause = if bytes > 0 && waited > MARGIN { TURN.min(2 * waited) + MARGIN } else { Duration::ZERO };
-        self.written += bytes;
+        self.written_bytes += bytes;
         self.elapsed += took + pause;
         pause
     }
@@ -110,7 +119,7 @@ mod tests {
                 );
                 now += took + rates.pause_after(bytes, Duration::from_secs_f64(took)).as_secs_f64();
             }
-            assert!(rates.written as f64 > rate * now);
+            assert!(rates.written_bytes as f64 > rate * now);
         }
     }
 }

@@ -100,6 +100,7 @@ impl<'a> Batches<'a> {
             let rest = &mut steps[self.progress.steps - first..];
             let count = self.size.of(rest);
             let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
+            // A plan that needs more than one writing request can be interrupted halfway.
             if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
                 // The command is printed in advance, because a process that is killed prints nothing.
                 if tty::stderr().is_screen() {
@@ -109,8 +110,9 @@ impl<'a> Batches<'a> {
             }
             let is_limited =
                 |step: &&Step| step.action.writes() && self.size.rates.limit(&step.key).is_some();
-            let limited = rest[..count].iter().filter(is_limited).map(request_bytes).sum();
-            let pause = self.size.rates.pause_before(&rest[0].key, limited);
+            // The bytes of this request to which a tenant's write rate may apply.
+            let limited_bytes = rest[..count].iter().filter(is_limited).map(request_bytes).sum();
+            let pause = self.size.rates.pause_before(&rest[0].key, limited_bytes);
             if !pause.is_zero() && tokio::time::timeout(pause, self.signals.recv()).await.is_ok() {
                 self.is_interrupted = true;
                 continue;
@@ -126,12 +128,12 @@ impl<'a> Batches<'a> {
             };
             match written {
                 // The members have a low `--max-request-bytes` or `--max-txn-ops`.
-                Ok(Written::TooLarge) => self.size.accepted = count / 2,
+                Ok(Written::TooLarge) => self.size.max_accepted_steps = count / 2,
                 Ok(Written::Done(revision)) => {
                     self.progress.steps += count;
                     if revision.is_some() {
                         self.size.adapt(began.elapsed());
-                        let pause = self.size.rates.pause_after(limited, began.elapsed());
+                        let pause = self.size.rates.pause_after(limited_bytes, began.elapsed());
                         if !pause.is_zero() {
                             tokio::time::sleep(pause).await;
                         }
@@ -159,10 +161,12 @@ pub(crate) struct RequestSize {
     /// The most steps in the first request.
     first: usize,
     /// The most steps that the members accept, as far as is known.
-    accepted: usize,
+    max_accepted_steps: usize,
+    /// The next request may have this many times the steps of the first one.
     growth: usize,
-    /// How often the next request may be retried if a write rate throttles it: once for each request that was
-    /// saved by growing the last one.
+    /// How often the next request may be retried if a write rate throttles it. A request that has grown to n
+    /// times the first size uses up the rate for n ordinary requests, so the next request gets n - 1 retries
+    /// to wait for that.
     retries: usize,
     timeout: Duration,
     pub(crate) rates: Rates,
@@ -173,7 +177,8 @@ impl RequestSize {
     pub(crate) fn new(batch: usize, timeout: Duration) -> RequestSize {
         RequestSize {
             first: batch,
-            accepted: (batch / 2).saturating_pow(2).max(batch),
+            // With two levels of nesting, each level may use half of `--max-txn-ops`.
+            max_accepted_steps: (batch / 2).saturating_pow(2).max(batch),
             growth: 1,
             retries: 0,
             timeout,
@@ -190,12 +195,13 @@ impl RequestSize {
             replaced += step.replaced as usize;
             replaced <= 2 * BATCH_BYTES
         });
-        let max_steps = grown.count().max(self.first).min(self.accepted);
+        let max_steps = grown.count().max(self.first).min(self.max_accepted_steps);
         let mut bytes = 0;
         let mut limit = BATCH_BYTES * self.growth.min(2);
         let fitting = steps.iter().take(max_steps).take_while(|step| {
             bytes += request_bytes(step);
             limit = limit.min(self.rates.limit(&step.key).unwrap_or(limit));
+            // A stage is a part of the plan that must be written before the next part, in an earlier request.
             bytes <= limit && step.stage == steps[0].stage
         });
         fitting.count().max(1)
@@ -276,6 +282,8 @@ async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> R
     Ok(None)
 }
 
+/// Writes the steps in one request of transactions, and marks the steps whose keys have changed since the
+/// plan was made.
 async fn write_compared(
     cluster: &Cluster,
     steps: &mut [Step],
@@ -291,6 +299,7 @@ async fn write_compared(
             Ok(None) => return Ok(Written::TooLarge),
             Err(error) if error.is(api::Error::LeaseNotFound) => {
                 rules.leases = leases(cluster).await?;
+                // Update the steps whose lease has expired since the plan was made.
                 rules.expire(steps);
                 continue;
             }
@@ -406,7 +415,7 @@ mod tests {
     #[test]
     fn groups_keep_the_order_and_the_limit_of_operations() {
         for batch in 1..20 {
-            for steps in (1..=RequestSize::new(batch, TIMEOUT).accepted).map(steps) {
+            for steps in (1..=RequestSize::new(batch, TIMEOUT).max_accepted_steps).map(steps) {
                 let mut keys = Vec::new();
                 let txn = TxnRequest::decode(&grouped(&Vec::from_iter(&steps))[..]).expect("a transaction");
                 let operations = needed(&txn, &mut keys);

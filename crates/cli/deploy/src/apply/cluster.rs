@@ -23,7 +23,9 @@ use crate::folder::KUBERNETES;
 use crate::folder::texts::endpoints;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-const LOGIN: [(&str, &str); 3] = [("--cacert", "ca.crt"), ("--cert", "root.crt"), ("--key", "root.key")];
+/// The flags of `cairn ctl` that authenticate it as `root`, each with its file in the folder's `certs`.
+const ROOT_TLS_FLAGS: [(&str, &str); 3] =
+    [("--cacert", "ca.crt"), ("--cert", "root.crt"), ("--key", "root.key")];
 
 pub(super) struct Cluster {
     runtime: Runtime,
@@ -33,12 +35,13 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(certs: &Path) -> Result<Cluster, String> {
-        let [trusted_ca_file, cert_file, key_file] = LOGIN.map(|(_, name)| Some(certs.join(name)));
+        let [trusted_ca_file, cert_file, key_file] = ROOT_TLS_FLAGS.map(|(_, name)| Some(certs.join(name)));
         let tls =
             tls::Client::new(tls::Settings { trusted_ca_file, cert_file, key_file, ..Default::default() });
         let tls = tls.map_err(|error| {
             format!("cannot load the TLS files of root: {error}. Run `cairn init` to issue them again")
         })?;
+        // The handshake offers the same ALPN protocols as Cairn's other client commands.
         let tls = tls.speaking(&tls::COMMAND_PROTOCOLS);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -49,8 +52,12 @@ impl Cluster {
         Ok(Cluster { runtime, settings, certs: certs.to_owned() })
     }
 
+    /// Queries the servers at `hosts` concurrently. Returns the state of each, or the reason why it is
+    /// unknown.
     pub(super) fn observe(&self, hosts: &[&String]) -> BTreeMap<String, Result<Server, String>> {
         let visits = self.runtime.block_on(join_all(hosts.iter().map(|host| self.visit(host))));
+        // A member is identified by the host of its peer URL. Its name is used instead if it has no such URL,
+        // or if only the name is among `hosts`.
         let host_of = |member: &Member| {
             let url = member.peer_ur_ls.first().and_then(|url| Url::parse(url).ok());
             match url.map(|url| url.host.trim_matches(['[', ']']).to_ascii_lowercase()) {
@@ -60,7 +67,7 @@ impl Cluster {
         };
         let server = |(overview, members, server): (OverviewResponse, Vec<Member>, Server)| {
             let header = overview.header.unwrap_or_default();
-            let is_lost = |member: &&Member| {
+            let is_disconnected = |member: &&Member| {
                 overview.peers.iter().any(|peer| peer.id == member.id && !peer.is_connected)
             };
             Server {
@@ -69,9 +76,10 @@ impl Cluster {
                 is_leader: overview.leader == header.member_id,
                 members: members.iter().map(|member| (host_of(member), member.id)).collect(),
                 voters: members.iter().filter(|member| !member.is_learner).map(host_of).collect(),
-                disconnected: members.iter().filter(is_lost).map(host_of).collect(),
+                disconnected: members.iter().filter(is_disconnected).map(host_of).collect(),
                 alarms: overview.alarms.iter().map(|alarm| alarm.alarm().as_str_name().to_owned()).collect(),
                 problems: overview.problems.iter().map(|one| one.name.escape_debug().to_string()).collect(),
+                // A fence makes the cluster reject writes while its standbys are promoted.
                 is_fenced: overview.fence.is_some(),
                 bytes_in_use: overview.db_size_in_use.unsigned_abs(),
                 quota: if overview.quota > 0 { overview.quota.unsigned_abs() } else { u64::MAX },
@@ -82,6 +90,8 @@ impl Cluster {
         hosts.iter().zip(visits).map(|(host, visit)| ((*host).clone(), visit.map(server))).collect()
     }
 
+    /// Returns a server's overview (Cairn's extended status), its member list, and a `Server` in which only
+    /// readiness, differing data and authentication are filled in.
     async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
         let client = self.connect(host).await?;
         // This linearizable read shows whether the server is ready, and makes the following responses
@@ -110,24 +120,27 @@ impl Cluster {
 
     async fn connect(&self, host: &str) -> Result<Client, String> {
         let endpoint = endpoints(&[host.to_owned()]);
+        // A probe of the endpoint comes first, so that an unreachable server fails with the cause.
         client::web::reach(&self.settings, &endpoint).await.map_err(|error| error.to_string())?;
         Client::connect(&self.settings.at(&endpoint)).await.map_err(|error| error.to_string())
     }
 
-    /// Sends a request to `host`, with retries while the cluster is unavailable. The error `done` means that
-    /// the change was made earlier, and counts as a success.
+    /// Sends a request to `host`, with retries while the cluster is unavailable. `already_done` is the error
+    /// with which the server reports that the change was already made. That error counts as a success.
     fn change<Q: UnaryRequest + Clone>(
         &self,
         host: &str,
         request: Q,
-        done: Option<api::Error>,
+        already_done: Option<api::Error>,
     ) -> Result<(), String> {
         self.runtime.block_on(async {
             let client = self.connect(host).await?;
             let until = Instant::now() + 4 * TIMEOUT;
             loop {
                 match client.call(request.clone(), Some(until + TIMEOUT)).await {
-                    Err(error) if done.is_some_and(|done| error.is(done)) => return Ok(()),
+                    Err(error) if already_done.is_some_and(|already_done| error.is(already_done)) => {
+                        return Ok(());
+                    }
                     // A cluster refuses membership changes until its members have been connected for five
                     // seconds.
                     Err(error) if error.is_unavailable() && Instant::now() < until => {
@@ -143,6 +156,8 @@ impl Cluster {
         self.change(host, MemberRemoveRequest { id }, Some(api::Error::MemberNotFound))
     }
 
+    /// Gives the role `root` to the user `root`, and to kube-apiserver's user if it has a certificate. Then
+    /// enables authentication.
     pub(super) fn authenticate(&self, host: &str) -> Result<(), String> {
         for user in
             ["root", KUBERNETES].into_iter().filter(|user| self.certs.join(format!("{user}.crt")).exists())
@@ -158,13 +173,15 @@ impl Cluster {
         self.change(host, AuthEnableRequest {}, None)
     }
 
+    /// Runs `cairn ctl snapshot save` as a child process, without the operator's `ETCDCTL_` variables, which
+    /// could conflict with the flags.
     pub(super) fn save_snapshot(&self, host: &str, file: &Path) -> Result<(), String> {
         let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
         command
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"ETCDCTL_")));
         command.args(["ctl", "--endpoints", &endpoints(&[host.to_owned()])]);
-        for (flag, name) in LOGIN {
+        for (flag, name) in ROOT_TLS_FLAGS {
             command.arg(flag).arg(self.certs.join(name));
         }
         let output =

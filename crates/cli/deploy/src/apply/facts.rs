@@ -29,8 +29,11 @@ pub(super) struct Goal {
     /// Whether the folder records that the cluster has run.
     pub exists: bool,
     pub packages: Vec<Package>,
+    /// Whether `--create` is given.
     pub creates: bool,
+    /// Whether `--files-only` is given, which installs files and starts nothing.
     pub is_files_only: bool,
+    /// The machines in `--overwrite`, whose manual changes or lost data the operator gives up.
     pub overwrite: Hosts,
     /// For each new machine that this run leaves out, the reason. `fitness` decides that once, before the
     /// first change.
@@ -104,6 +107,7 @@ pub(super) struct Machine {
     pub systemd: Option<u32>,
     /// The UID of the user `cairn`.
     pub uid: Option<u32>,
+    /// Whether the machine's host resolves to none of the machine's own addresses.
     pub lacks_address: bool,
     /// Whether the machine's clock is so far behind that new certificates are not yet valid there.
     pub has_late_clock: bool,
@@ -151,6 +155,7 @@ pub(super) enum Data {
 /// The state of the shared directory for backups. It is checked only if the directory is new to the machine.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Share {
+    /// The share has no backups, or was not checked.
     #[default]
     Unused,
     Unmounted,
@@ -159,6 +164,7 @@ pub(super) enum Share {
 
 #[derive(Clone, Default)]
 pub(super) struct Server {
+    /// The cluster ID.
     pub cluster: u64,
     pub is_replica: bool,
     pub is_leader: bool,
@@ -169,10 +175,12 @@ pub(super) struct Server {
     /// The member IDs by host, including those of learners.
     pub members: BTreeMap<String, u64>,
     pub voters: Hosts,
+    /// The members to which this server has no peer connection.
     pub disconnected: Hosts,
     pub alarms: BTreeSet<String>,
     /// The names of the problems that the server reports.
     pub problems: BTreeSet<String>,
+    /// Whether the cluster rejects writes because its standbys are being promoted, or were promoted.
     pub is_fenced: bool,
     /// Whether authentication is enabled; `None` if that is unknown.
     pub has_authentication: Option<bool>,
@@ -220,19 +228,20 @@ impl Facts {
         }
     }
 
+    /// Any one member that has a quorum. Its report stands for the whole cluster.
     pub(super) fn quorum(&self) -> Option<&Server> {
         self.serving().next().map(|(_, server)| server)
     }
 
-    /// Whether the voters for which `counts` is true could elect a leader: one of them is connected to enough
-    /// of the others for a majority of all `voters`.
-    pub(super) fn could_elect(&self, voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
+    /// Whether the voters for which `is_available` is true could elect a leader: one of them is connected to
+    /// enough of the others for a majority of all `voters`.
+    pub(super) fn could_elect(&self, voters: &Hosts, is_available: impl Fn(&String) -> bool) -> bool {
         let is_cut = |one: &str, other: &str| {
             self.server(other).and(self.server(one)).is_some_and(|server| server.disconnected.contains(other))
         };
-        voters
-            .iter()
-            .any(|one| counts(one) && is_majority(voters, |other| counts(other) && !is_cut(one, other)))
+        voters.iter().any(|one| {
+            is_available(one) && is_majority(voters, |other| is_available(other) && !is_cut(one, other))
+        })
     }
 
     /// Why a machine is not ready.
@@ -274,10 +283,12 @@ impl Machine {
 }
 
 impl Config {
+    /// The initial cluster token, which is random and so identifies the folder's cluster.
     pub(super) fn token(&self) -> &str {
         value(&self.variables, "ETCD_INITIAL_CLUSTER_TOKEN")
     }
 
+    /// The storage quota in bytes, or `u64::MAX` if there is none.
     pub(super) fn quota(&self) -> u64 {
         let bytes = match flags::Kind::Signed.parse(value(&self.variables, "ETCD_QUOTA_BACKEND_BYTES")) {
             Ok(Value::Number(bytes)) => i64::try_from(bytes).unwrap_or_default(),
@@ -295,6 +306,8 @@ impl Config {
     /// The new certificate files that a running server reloads by itself. A CA file that drops a CA is left
     /// out, because only a restart closes the connections that this CA has authenticated.
     pub(super) fn new_certificates<'a>(&'a self, installed: &'a Config) -> Vec<&'a str> {
+        // `ISSUED` names the files that come from the CAs. Its first two are the CA files, in the order of
+        // `tls`.
         let drops = |name: &str| {
             (0..2).any(|at| name == ISSUED[at] && !installed.tls[at].cas.is_subset(&self.tls[at].cas))
         };
@@ -341,6 +354,7 @@ impl Goal {
         self.configs.keys().filter(|host| !self.standbys.contains(*host))
     }
 
+    /// The machines that `apply` connects to: the listed and the removed ones, unless they are revoked.
     pub(super) fn contacted(&self) -> impl Iterator<Item = &String> {
         self.configs.keys().chain(self.history.removed.difference(&self.revoked))
     }
@@ -353,6 +367,8 @@ impl Goal {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
         };
         history.written.extend(self.configs.iter().map(|(host, config)| (host.clone(), digests(config))));
+        // Machines that were removed from the folder during this run are not in `self.history`, and so are
+        // kept too.
         history.removed = &history.removed - &(&self.history.removed - absent);
         history.absent = absent & &history.removed;
         history.is_complete = true;
@@ -379,6 +395,7 @@ impl Goal {
         self.configs.iter().filter_map(|(host, config)| Some((host, config, facts.machine(host)?)))
     }
 
+    /// Whether a machine's settings are those of the folder's cluster.
     pub(super) fn owns(&self, machine: &Machine) -> bool {
         !machine.config.variables.is_empty()
             && self.configs.values().any(|config| config.token() == machine.config.token())
@@ -402,6 +419,8 @@ impl Goal {
         current.retain(|name, _| name.starts_with("ETCD_") || wanted.contains_key(name));
         let mut names =
             &differing(&config.variables, &machine.config.variables) | &differing(&wanted, &current);
+        // Variables that matter only for joining need no restart. The exception is `ETCD_JOIN` on a machine
+        // that is not a member yet.
         names.retain(|name| !FOR_JOINING.contains(name) || *name == JOIN && machine.data != Data::Member);
         let shown = |name: &str| match (value(&config.variables, name), flag_of(name)) {
             ("", _) => format!("no {name}"),
@@ -414,6 +433,7 @@ impl Goal {
         let is_read =
             |name: &&str| !reloaded.contains(name) && named_files(&wanted).any(|(_, file)| file == *name);
         let files = config.new_files(&machine.config).filter(is_read).map(|name| format!("a new {name}"));
+        // The running process may be older than the binary or the files that are already installed.
         let unread = machine
             .process
             .iter()
@@ -424,6 +444,7 @@ impl Goal {
 
     /// The machines that SSH reaches, and that still accept a revoked certificate of a user.
     pub(super) fn admitting_users(&self, facts: &Facts) -> Hosts {
+        // A revoked serial number that belongs to no machine is a user's.
         let admits = |config: &Config, machine: &Machine| {
             config.new_revocations(&machine.config, 0).any(|serial| !self.holders.contains_key(serial))
         };
@@ -445,11 +466,12 @@ impl Goal {
     }
 }
 
-/// Whether `counts` is true for more than half of the voters.
-pub(super) fn is_majority(voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
-    2 * voters.iter().filter(|host| counts(host)).count() > voters.len()
+/// Whether `is_available` is true for more than half of the voters.
+pub(super) fn is_majority(voters: &Hosts, is_available: impl Fn(&String) -> bool) -> bool {
+    2 * voters.iter().filter(|host| is_available(host)).count() > voters.len()
 }
 
+/// Joins items with commas, for a message.
 pub(super) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
 }

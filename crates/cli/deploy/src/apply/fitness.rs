@@ -28,32 +28,37 @@ const OLDEST_SYSTEMD: u32 = 239;
 /// Returns the goal with its unfit machines filled in, from which the run plans again after each step, and
 /// the plan for the operator to approve.
 pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), String> {
-    let new = Vec::from_iter(
+    let new_machines = Vec::from_iter(
         goal.reached(facts).filter(|(.., machine)| machine.data == Data::None && !goal.is_files_only),
     );
     let mut unfit = BTreeMap::new();
-    for (host, config, machine) in &new {
+    for (host, config, machine) in &new_machines {
         let reasons = reasons(goal, facts, host, config, machine);
         unfit.extend((!reasons.is_empty()).then(|| ((*host).clone(), reasons.join(&format!("\n{host} ")))));
     }
     let refusal = Vec::from_iter(unfit.iter().map(|(host, why)| format!("{host} {why}"))).join("\n");
+    // One unfit machine holds back all other new machines, except those that replace a lost member.
     if !unfit.is_empty() {
         let why = format!(
             "is not added until the problems of these other new machines are fixed: {}",
             listed(unfit.keys())
         );
-        for (host, ..) in new.iter().filter(|(host, _, machine)| !is_recovery(goal, facts, host, machine)) {
+        for (host, ..) in
+            new_machines.iter().filter(|(host, _, machine)| !is_recovery(goal, facts, host, machine))
+        {
             unfit.entry((*host).clone()).or_insert(why.clone());
         }
     }
     let goal = Goal { unfit, ..goal.clone() };
     let plan = plan(&goal, facts)?;
-    // A member's restart is urgent, because it may be for new CAs or secrets. A standby's restart is not,
-    // because a new list of members also causes it.
+    // A member's restart is urgent, because it may install new CAs or secrets. A standby's restart does not
+    // count as urgent: standbys restart whenever the list of members changes, so merely adding the unfit
+    // machine would cause one.
     let is_urgent = |step: &Step| match step.action {
         Action::Restart => step.hosts.is_disjoint(&goal.standbys),
         action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
     };
+    // `is_empty` means that the cluster does not exist yet. It is never created without all its machines.
     if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_urgent)) {
         let others =
             plan.left_out.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
@@ -62,7 +67,10 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
     Ok((goal, plan))
 }
 
+/// Returns all reasons why a new machine cannot work. Each continues a sentence that begins with the host.
 fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Vec<String> {
+    // The first check is whether the host is the machine's own address, and whether a package fits the
+    // machine.
     let mut reasons = Vec::from_iter(installation(goal, machine).err());
     if let Some(version) = machine.systemd.filter(|version| *version < OLDEST_SYSTEMD) {
         reasons.push(format!(
@@ -86,6 +94,8 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
         ));
     }
 
+    // The new machine must resolve its own name and those of the members. If it is to be a member, the
+    // existing members must resolve its name too.
     let is_member = |name: &str| !goal.standbys.contains(name) && facts.machine(name).is_some();
     let names = listed(machine.preflight.unresolved.iter().filter(|name| *name == host || is_member(name)));
     let others = goal.reached(facts).filter(|(other, _, machine)| {
@@ -118,8 +128,9 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     reasons
 }
 
-/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard covers IPv4
-/// and IPv6.
+/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard as `host`
+/// conflicts with every address. As `other`, `::` conflicts with every address, and `0.0.0.0` with those of
+/// IPv4.
 fn overlap(host: &str, other: IpAddr) -> bool {
     match if host == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>() } {
         Ok(own) => {
@@ -133,14 +144,18 @@ fn overlap(host: &str, other: IpAddr) -> bool {
 
 /// Whether an empty machine replaces a lost member or its lost data.
 fn is_recovery(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> bool {
-    let is_short = facts.quorum().is_none_or(|quorum| {
+    let lacks_voters = facts.quorum().is_none_or(|quorum| {
         quorum.problems.contains("MachinesMissing")
             || quorum.voters.iter().any(|voter| !facts.is_ready(voter))
     });
+    // A machine that was just removed and is not ready counts as lost. Absent machines were dealt with by an
+    // earlier run.
     let has_lost = goal.history.removed.difference(&goal.history.absent).any(|other| !facts.is_ready(other));
-    !is_empty(goal, facts) && (is_short || has_lost || goal.owns(machine) || goal.overwrite.contains(host))
+    !is_empty(goal, facts)
+        && (lacks_voters || has_lost || goal.owns(machine) || goal.overwrite.contains(host))
 }
 
+/// The message for a machine on which the share is not mounted.
 pub(super) fn unmounted(config: &Config) -> String {
     let url = value(&config.variables, BACKUP_URL);
     format!(

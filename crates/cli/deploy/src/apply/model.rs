@@ -2,6 +2,10 @@
 //! operator makes. It runs a job once undisturbed, and then with a fault at each of its events, after which
 //! an operator with a stale folder tries too. `model/world.rs` asserts that each step is safe. This file
 //! asserts that a run follows its plan, and that jobs finish.
+//!
+//! A job is *sound* if a healthy cluster must be able to finish it. An *event* is a request of the run to the
+//! model, such as an observation or a step. The model's server exits or hangs if its log level or binary is
+//! named `exits` or `hangs`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -35,6 +39,8 @@ struct Operator {
     known: BTreeSet<String>,
 }
 
+/// The parts of a configuration by which the test detects overwritten changes: the digests of the files, and
+/// the log level.
 fn contents(config: &Config) -> BTreeSet<String> {
     config.digests.values().chain(config.variables.get("ETCD_LOG_LEVEL")).cloned().collect()
 }
@@ -66,6 +72,7 @@ impl Operator {
         self.goal.history.removed.insert(host.to_owned());
     }
 
+    /// Derives each machine's configuration and records its digests, as reading a real folder does.
     fn derive(&mut self) {
         let members = Vec::from_iter(self.goal.members().cloned()).join(",");
         let standbys = Vec::from_iter(self.goal.standbys.clone()).join(",");
@@ -175,6 +182,7 @@ impl Model {
                     old.split_once(',').map_or(&format!("s3cret{number},{old}"), |(new, _)| new),
                 );
             }
+            // The next round of a replacement of the CA: add the new CA, sign with it, or drop the old CA.
             12 => {
                 let newest = operator.tls.cas.last().cloned().unwrap();
                 match operator.tls.cas.len() {
@@ -185,6 +193,7 @@ impl Model {
                     _ => operator.renew(number),
                 }
             }
+            // The secret or the CA is replaced at once, which must be refused.
             13 => {
                 match random.one_in(2) {
                     true => operator.set("ETCD_CLUSTER_SECRET", "other s3cret"),
@@ -232,6 +241,8 @@ impl Model {
         first_plan(&self.operator.goal, &facts)
     }
 
+    /// Runs `apply`, and asserts that it performs only planned steps. After a success, it also asserts that
+    /// the machines match the folder.
     fn apply(&mut self) -> Result<(), String> {
         let (goal, approved) = self.first_plan()?;
         let result = run(self, &goal, &approved, Duration::from_secs(40));

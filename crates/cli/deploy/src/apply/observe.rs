@@ -58,11 +58,15 @@ pub(super) fn machine(
         read_facts(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
     let get = |name| text(&found, name).trim().to_owned();
     let unit = pairs(&get("unit"), '\n');
+    // The script prints variables and files only as keyed digests, so that no secret leaves the machine.
+    // `open` replaces the digests by the values that the folder knows.
     let report = seal.open(&found);
     let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {
         id,
         variables: report.process,
         is_starting: value(&unit, "ActiveState") != "active",
+        // `running` is the path of the process's executable, and `installed` is the resolved path of the
+        // unit's command.
         has_old_binary: get("running") != get("installed"),
         has_old_files: get("outdated") == "1",
     });
@@ -70,7 +74,10 @@ pub(super) fn machine(
         if process.is_some() { value(&unit, "StatusText").to_owned() } else { last_error(&get("log")) };
     let is_debian = get("installed") == DEBIAN_BINARY;
     let is_missing = get("binary").is_empty();
+    // `package` is dpkg's status. A half-installed package counts as no binary, so that it is installed
+    // again.
     let is_unfinished = is_debian && !get("package").ends_with(" installed") && !get("package").is_empty();
+    // These are the addresses to which `host` resolves on the machine, and those of the machine's interfaces.
     let [resolved, own] = ["resolved", "addresses"]
         .map(|name| Vec::from_iter(get(name).split_whitespace().flat_map(str::parse::<IpAddr>)));
     let mut machine = Machine {
@@ -96,6 +103,8 @@ pub(super) fn machine(
             .is_ok_and(|clock: i64| clock < chrono::Utc::now().timestamp() - 3600),
         ..Machine::default()
     };
+    // `current` is the service's present environment, and `wanted` becomes its environment with the folder's
+    // settings.
     let current = machine.current();
     let is_leaving = wanted.is_none();
     let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
@@ -129,6 +138,7 @@ fn accepts(found: &Files) -> [bool; 2] {
     let is_debian = get("installed") == DEBIAN_BINARY;
     let is_missing = get("binary").is_empty();
     [
+        // `local` is the resolved path of `/usr/local/bin`.
         is_missing
             || get("installed") == get("local") + "/cairn"
             || get("command") == ARCHIVE_BINARY && !is_debian,
@@ -151,8 +161,10 @@ pub(super) fn preflight(
         ..Preflight::default()
     };
     let [data, wal] = variables.map(directories).unwrap_or_default();
+    // A WAL directory inside the data directory needs no check of its own.
     let outer = [data].into_iter().chain((!Path::new(wal).starts_with(data)).then_some(wal));
     for dir in outer.filter(|dir| dir.starts_with('/')) {
+        // The remote function prints why the service could not use the directory, or nothing.
         let why = session.call(&[vec!["obstacle", dir]])?;
         preflight.unusable_dirs.extend((!why.is_empty()).then(|| (dir.to_owned(), why)));
     }
@@ -183,6 +195,8 @@ pub(super) fn share(variables: &Variables) -> Option<&str> {
     value(variables, BACKUP_URL).strip_prefix("file://")
 }
 
+/// Classifies the data in the directories that `variables` name. Also returns the identifier of the restore
+/// from which the data comes.
 fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), String> {
     let mut call = [&["data_facts"][..], &directories(variables)].concat();
     MemberState::file_names().for_each(|name| call.push(name));
@@ -192,6 +206,8 @@ fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), 
     let listing = Listing { root, member, snapshots, default_wal, wal, ..Listing::default() };
     let state =
         MemberState::of_listing(&listing, |name| Some(text(&found, &format!("member/{name}")).into()));
+    // `permits` succeeds for an empty directory and for a member's current data. Otherwise the condition
+    // tells what the directory has instead.
     let data = match state.permits(Action::Deploy).map_err(|denied| denied.condition) {
         Ok(()) if listing.contents().is_vacant() => Data::None,
         Ok(()) => Data::Member,

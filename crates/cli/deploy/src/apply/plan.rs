@@ -10,6 +10,9 @@
 //! 4. Restart the standbys, the followers and the leader: first all for the package, after a snapshot, and
 //!    then for the settings.
 //! 5. Update the lists of machines, for which members need no restart.
+//!
+//! A removed member is *living* if it is ready, and *dead* otherwise. To *leave out* a machine is to record
+//! why this run cannot make it match the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +21,9 @@ use super::{fitness, refusals};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
+    /// Installs the certificate files that a running server reloads.
     Certificates,
+    /// Installs both revocation lists.
     Lists,
     /// Installs only the revocation list for clients, which cannot cost the quorum.
     ClientList,
@@ -30,8 +35,11 @@ pub(super) enum Action {
     Start,
     /// Like `Start`, for a machine that is not a member yet.
     Join,
+    /// Adds the user `root`, and enables authentication.
     Authenticate,
+    /// Removes a member from the cluster.
     Remove,
+    /// Stops and disables the service of a removed machine.
     Disable,
     /// Revokes the certificates of removed machines in the folder, and installs the lists on all others.
     Revoke,
@@ -69,12 +77,13 @@ const MOVE_ASIDE: &str = "To replace that data with the cluster's, stop cairn.se
 
 pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
+    // If SSH reaches too few machines for a safe change, the only possible step is to revoke users.
     if let Err(why) = refusals::reach(goal, facts) {
         let Some(step) = client_list(goal, facts).filter(|_| !goal.is_files_only) else { return Err(why) };
         return Ok(Plan { steps: vec![step], left_out: [(String::new(), why)].into(), ..Plan::default() });
     }
     let mut planner = Planner::new(goal, facts);
-    planner.skip();
+    planner.leave_out_unusable();
     if goal.is_files_only {
         planner.prepare();
         return Ok(planner.plan);
@@ -84,7 +93,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     if planner.expects_quorum() {
         // Voters that are not ready are restarted first, because a member that its old settings keep from
         // serving would block all later steps.
-        planner.roll(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
+        planner.restart_in_order(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
         planner.authenticate();
         planner.change_members();
         planner.revoke();
@@ -93,7 +102,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
         order.sort_by_key(|host| {
             (!goal.standbys.contains(host), facts.server(host).is_some_and(|one| one.is_leader))
         });
-        planner.roll(&order);
+        planner.restart_in_order(&order);
         planner.finish();
     }
     // Machines that match the folder can still be unhealthy, so their problems are noted.
@@ -153,7 +162,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Records the machines that this run cannot change, each with the reason.
-    fn skip(&mut self) {
+    fn leave_out_unusable(&mut self) {
         let Planner { goal, facts, .. } = *self;
         for (host, config) in &goal.configs {
             if let Some(Err(why)) = facts.machines.get(host) {
@@ -179,6 +188,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Plans the steps of `--files-only`.
     fn prepare(&mut self) {
         for (host, config, machine) in self.goal.reached(self.facts) {
             let differs = config.variables != machine.config.variables
@@ -210,6 +220,8 @@ impl<'a> Planner<'a> {
                     [host],
                     &format!("install {}, without a restart", listed(files)),
                 );
+                // A running server whose certificate has expired is expected to become ready with the new
+                // certificate.
                 if machine.process.is_some() && machine.config.tls.iter().any(|tls| tls.has_expired) {
                     self.ready.insert(host.clone());
                 }
@@ -218,6 +230,7 @@ impl<'a> Planner<'a> {
         }
         if !outdated.is_empty() {
             self.add(Action::Lists, outdated, "install the revocation lists");
+            // Machines whose certificates these lists revoke lose their peer connections.
             self.ready = &self.ready - &self.goal.cut_off(self.facts);
         }
     }
@@ -225,6 +238,7 @@ impl<'a> Planner<'a> {
     /// Creates the cluster, or starts its stopped members together.
     fn start(&mut self) {
         let Planner { goal, facts, .. } = *self;
+        // No machine shows a sign of an existing cluster.
         if refusals::is_empty(goal, facts) {
             self.voters = goal.members().cloned().collect();
             return self.add(
@@ -245,6 +259,8 @@ impl<'a> Planner<'a> {
         let mut origins = Hosts::new();
         for (host, machine) in self.members().filter(|(_, machine)| machine.data == Data::Member) {
             origins.insert(machine.origin.clone());
+            // A member that waits for a quorum with outdated settings or an old binary is started again with
+            // the others.
             let is_stuck = is_down
                 && facts.process(host).is_some_and(|one| one.is_starting)
                 && goal.needs_restart(host, machine);
@@ -273,6 +289,8 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Whether the cluster has a quorum, or can be expected to have one after the steps planned so far. If
+    /// not, all members are left out.
     fn expects_quorum(&mut self) -> bool {
         let facts = self.facts;
         if facts.quorum().is_some() {
@@ -288,6 +306,8 @@ impl<'a> Planner<'a> {
                 )
             }));
         }
+        // The planned starts or certificates may restore the quorum, and then every running server becomes
+        // ready.
         if !self.plan.steps.is_empty() && !self.ready.is_disjoint(&self.voters) {
             self.ready.extend(self.goal.configs.keys().filter(|host| facts.process(host).is_some()).cloned());
             return true;
@@ -323,9 +343,12 @@ impl<'a> Planner<'a> {
         let (living, mut dead): (Vec<_>, Vec<_>) = leaving.partition(|host| self.ready.contains(*host));
         let mut new = Vec::new();
         for (host, machine) in self.members() {
+            // The cases are by the machine's data, whether its server runs, and whether it is a voter.
             match (machine.data, machine.process.is_some(), self.voters.contains(host)) {
                 _ if goal.unfit.contains_key(host) => {}
-                _ if self.has(host, &[Action::Create, Action::Start]) => _ = self.voters.insert(host.clone()),
+                _ if self.has_step(host, &[Action::Create, Action::Start]) => {
+                    _ = self.voters.insert(host.clone())
+                }
                 (Data::Member, _, true) => {}
                 (Data::None, false, true) if !goal.overwrite.contains(host) => {
                     self.leave_out(
@@ -336,10 +359,12 @@ impl<'a> Planner<'a> {
                         ),
                     );
                 }
+                // With `--overwrite`, a member that has lost its data is removed, and then joins again.
                 (Data::None, false, true) => {
                     [&mut dead, &mut new].into_iter().for_each(|list| list.push(host))
                 }
                 (Data::None, ..) => new.push(host),
+                // This is a learner that is still joining.
                 (Data::Member, true, _) if self.may_be_member(host) => new.push(host),
                 (Data::Replica, true, _) if self.ready.contains(host) => new.push(host),
                 _ => self.leave_out(
@@ -350,6 +375,8 @@ impl<'a> Planner<'a> {
         }
         for host in dead {
             let others = self.voters.iter().filter(|other| *other != host).cloned().collect();
+            // A dead member may be removed although others are not ready, if the remaining voters can elect a
+            // leader.
             let is_safe = facts.could_elect(&others, |other| self.ready.contains(other));
             self.remove(
                 host,
@@ -405,7 +432,7 @@ impl<'a> Planner<'a> {
     fn revoke(&mut self) {
         let Planner { goal, facts, .. } = *self;
         let is_stopped = |host: &&String| {
-            self.has(host, &[Action::Disable])
+            self.has_step(host, &[Action::Disable])
                 || !self.voters.contains(*host)
                     && facts.machine(host).is_some()
                     && facts.server(host).is_none()
@@ -448,13 +475,13 @@ impl<'a> Planner<'a> {
 
     /// Plans rolling restarts in this order. All machines are first restarted for the package, and only then
     /// for the settings, since an older release may not know the new settings.
-    fn roll(&mut self, order: &[String]) {
+    fn restart_in_order(&mut self, order: &[String]) {
         let Planner { goal, facts, .. } = *self;
         for (action, host) in [Action::Upgrade, Action::Restart]
             .into_iter()
             .flat_map(|action| order.iter().map(move |host| (action, host)))
         {
-            let is_done = self.has(host, &[Action::Create, Action::Start, Action::Join, action])
+            let is_done = self.has_step(host, &[Action::Create, Action::Start, Action::Join, action])
                 || self.plan.left_out.contains_key(host);
             let is_listed = |machine: &&Machine| {
                 goal.configs.contains_key(host) && machine.process.is_some() && machine.data != Data::None
@@ -472,8 +499,8 @@ impl<'a> Planner<'a> {
             };
             if self.voters.contains(host) {
                 if let Some(why) = self.why_others_unready(host) {
-                    // A voter that is not ready is not given up here, because it gets a second turn after the
-                    // removal of dead members.
+                    // A voter that is not ready is not left out here, because `plan` calls this function
+                    // again after the removal of dead members.
                     if self.ready.contains(host) {
                         self.leave_out(host, format!("cannot restart while {why}"));
                     }
@@ -504,17 +531,18 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Plans the remaining changes that need no restart, and leaves out the machines that will not be ready.
     fn finish(&mut self) {
         for (host, config, machine) in self.goal.reached(self.facts) {
-            let is_written = self.has(host, &[Action::Start, Action::Join, Action::Restart])
+            let is_written = self.has_step(host, &[Action::Start, Action::Join, Action::Restart])
                 || self.plan.left_out.contains_key(host);
-            let has_others =
+            let has_other_files =
                 config.new_files(&machine.config).count() > config.new_certificates(&machine.config).len();
             if !self.ready.contains(host) {
                 self.leave_out(host, format!("is not ready: {}", self.facts.why_not_ready(host)));
-            } else if self.has(host, &[Action::Create]) {
+            } else if self.has_step(host, &[Action::Create]) {
                 self.add(Action::Files, [host], "set ETCD_INITIAL_CLUSTER_STATE=existing, without a restart");
-            } else if !is_written && (has_others || config.variables != machine.config.variables) {
+            } else if !is_written && (has_other_files || config.variables != machine.config.variables) {
                 self.add(Action::Files, [host], "update the files, without a restart");
             } else if !is_written && !machine.is_enabled {
                 self.add(Action::Files, [host], "enable the service");
@@ -540,9 +568,9 @@ impl<'a> Planner<'a> {
                  init --remove {other}`, and then `cairn apply`"
             ));
         }
-        let now = || others().filter(|other| self.facts.is_ready(other));
-        now().find_map(|one| {
-            let other = now().find(|other| {
+        let ready_now = || others().filter(|other| self.facts.is_ready(other));
+        ready_now().find_map(|one| {
+            let other = ready_now().find(|other| {
                 self.facts.server(one).is_some_and(|server| server.disconnected.contains(*other))
             })?;
             Some(format!(
@@ -556,12 +584,14 @@ impl<'a> Planner<'a> {
         self.goal.members().filter_map(move |host| Some((host, facts.machine(host)?)))
     }
 
+    /// Whether `host` is a voter or a learner. Without a quorum to query, this is assumed unless the machine
+    /// is known to have no member's data.
     fn may_be_member(&self, host: &str) -> bool {
         let may_have_data = self.facts.machine(host).is_none_or(|machine| machine.data == Data::Member);
         self.facts.quorum().map_or(may_have_data, |quorum| quorum.members.contains_key(host))
     }
 
-    fn has(&self, host: &str, actions: &[Action]) -> bool {
+    fn has_step(&self, host: &str, actions: &[Action]) -> bool {
         self.plan.steps.iter().any(|step| actions.contains(&step.action) && step.hosts.contains(host))
     }
 

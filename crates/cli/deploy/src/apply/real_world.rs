@@ -23,6 +23,7 @@ use crate::folder::{Files, Folder, SETTINGS, keep_out_of_git};
 pub(super) struct RealWorld<'a> {
     pub dir: &'a Path,
     pub goal: &'a Goal,
+    /// The wanted contents of `/etc/cairn`, by host.
     pub files: BTreeMap<String, Files>,
     /// The contents of the packages, by their path.
     pub packages: BTreeMap<String, Vec<u8>>,
@@ -32,6 +33,7 @@ pub(super) struct RealWorld<'a> {
     /// The removed, absent machines that have not responded in this run. They are not queried again, because
     /// that would delay every observation.
     pub unresponsive: Hosts,
+    /// The key and the digests with which settings are compared, so that machines need not print secrets.
     pub seal: Seal,
     pub cluster: Cluster,
     pub has_snapshot: bool,
@@ -94,6 +96,7 @@ impl RealWorld<'_> {
                 files.retain(|name, _| config.new_certificates(&machine.config).contains(&name.as_str()))
             }
             Lists => files.retain(|name, _| is_list(name)),
+            // `ISSUED[6]` is `ca.crl`, the revocation list for clients.
             ClientList => files.retain(|name, _| name == ISSUED[6]),
             Create => {
                 files.entry(SETTINGS.to_owned()).or_default().extend(format!("\n{STATE}=new\n").bytes())
@@ -110,6 +113,7 @@ impl RealWorld<'_> {
         let uid = uid.unwrap_or(379).to_string();
         let variables = machine.environment(config);
         let writable = writable(&variables);
+        // These actions may also install a package and create directories. The others only replace files.
         let installs = !action.is_reloaded() && action != Files;
         let package = goal.new_package(machine).filter(|_| installs && action != Restart);
 
@@ -120,10 +124,12 @@ impl RealWorld<'_> {
         if installs {
             let is_stopped = machine.process.is_none();
             let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
+            // `provide` and `provide_share` prepare a directory for the user `cairn`.
             calls.extend(places.map(|dir| vec!["provide", dir]));
             calls.extend(share(&variables).map(|path| vec!["provide_share", path]));
-            // An archive replaces the unit file, to which an operator may have added the writable
-            // directories, so they are allowed again.
+            // `allow` adds the `writable` lines to the unit. That is needed on a new or stopped machine, and
+            // for a new share. It is also needed with an archive, which replaces the unit file and so drops
+            // any such lines that the operator has added.
             let has_new_places = !machine.is_in_use()
                 || package.is_some_and(|one| !one.is_debian)
                 || is_stopped && writable.contains("ReadWritePaths")
@@ -131,10 +137,14 @@ impl RealWorld<'_> {
             calls.extend((has_new_places && !writable.is_empty()).then(|| vec!["allow", &writable]));
         }
         if action != Upgrade {
+            // `require_restart` records on the machine that a restart is due, in case the step fails before
+            // the restart. `put` installs the files.
             calls.extend(restarts.then(|| vec!["require_restart"]));
             calls.push(["put"].into_iter().chain(files.iter().map(String::as_str)).collect());
         }
         if installs {
+            // `mark` notes the service's current process, so that `restart` does not repeat a restart that
+            // the package has done.
             calls.push(vec!["mark"]);
             calls.extend(
                 package.map(|one| vec![if one.is_debian { "install_debian" } else { "install_archive" }]),
@@ -213,6 +223,7 @@ impl World for RealWorld<'_> {
 
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String> {
         self.check_locks()?;
+        // Requests to the cluster go to a serving member other than `host`.
         let other = facts
             .serving()
             .find(|(other, server)| *other != host && !server.has_differing_data)
@@ -252,6 +263,7 @@ impl World for RealWorld<'_> {
     fn revoke(&mut self, hosts: &Hosts) -> Result<[Option<BTreeSet<String>>; 2], String> {
         self.check_locks()?;
         let Folder { mut record, certs, .. } = Folder::open(self.dir)?;
+        // `retire` revokes the certificates of a machine that has left the cluster.
         hosts.iter().for_each(|host| record.retire(host));
         record.write_lists(&machines(&certs))?;
         let lists = record.lists()?;
@@ -269,6 +281,7 @@ impl World for RealWorld<'_> {
         }
         folder.save()?;
         let (mut machines, _) = folder.settings(&Vec::from_iter(self.files.keys().cloned()))?;
+        // The machines' files in the folder are derived again, because they include the shared settings.
         folder.complete(&mut machines)?;
         folder.write(&machines)
     }

@@ -21,6 +21,7 @@ macro_rules! refuse_if {
     };
 }
 
+/// The advice for a machine with the settings of another cluster whose creation has not finished.
 const ABANDONED: &str = ". The creation of that cluster has not finished. To abandon it, run on that \
                          machine: sudo systemctl disable --now cairn && \
                          sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
@@ -50,6 +51,7 @@ pub(super) fn is_empty(goal: &Goal, facts: &Facts) -> bool {
 /// written, so that no outside change is overwritten.
 fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let installed = &machine.config;
+    // The machine was set up to create a cluster, but never got data.
     let is_abandoned = value(&installed.variables, STATE) == "new"
         && machine.data == Data::None
         && !machine.has_data_elsewhere;
@@ -65,6 +67,8 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
          neither the server nor the data, stop cairn.service there, and move the subdirectory `member` out \
          of the data directory"
     );
+    // `ISSUED` names the files that come from the CAs. Its last two, from index 6, are the revocation lists
+    // in the order of `tls`.
     for (at, (new, old)) in config.tls.iter().zip(&installed.tls).enumerate() {
         refuse_if!(
             new.revoked.as_ref().zip(old.revoked.as_ref()).is_some_and(|(new, old)| !old.is_subset(new)),
@@ -171,7 +175,9 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
              cluster folder"
         );
     }
-    // One member with too small a quota stops all writes, so the new quota must cover the bytes in use.
+    // One member with too small a quota stops all writes, so the new quota must cover the bytes in use. A
+    // member that already exceeds its quota counts only with that quota, so that an unchanged quota is not
+    // refused.
     let least =
         facts.serving().map(|(_, server)| server.bytes_in_use.min(server.quota)).min().unwrap_or_default();
     refuse_if!(
@@ -183,12 +189,14 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
     Ok(())
 }
 
+/// Refuses a machine whose host is not its own address, or on which the needed package cannot be installed.
 pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         machine.lacks_address,
         "is not an address of the machine that SSH reaches by that name. Give `cairn init` each machine's \
          own address, without NAT or an SSH alias"
     );
+    // `accepts` has whether an archive can be installed, and whether a Debian package can.
     refuse_if!(
         !goal.packages.is_empty() && machine.accepts == [false; 2],
         "runs {}, which no package replaces. Upgrade that file yourself, and leave out --package. Or let \
@@ -243,6 +251,7 @@ fn old_and_new_secrets(config: &Config, machine: &Machine) -> [BTreeSet<String>;
         .map(|all| secrets(value(&all, SECRET)).map(str::to_owned).collect())
 }
 
+/// Whether a running machine would get other cluster secrets, other CAs, or a certificate from another CA.
 fn is_rotating(config: &Config, machine: &Machine) -> bool {
     let [old, new] = old_and_new_secrets(config, machine);
     let mut pairs = config.tls.iter().zip(&machine.config.tls).filter(|(_, old)| old.issuer.is_some());
@@ -305,6 +314,7 @@ pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
     })
 }
 
+/// The checks of [`reach`] that protect the quorum.
 fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(goal.configs.keys().filter(|host| facts.machine(host).is_none()));
     refuse_if!(
@@ -312,9 +322,11 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
         "changing the CAs or the cluster secret needs all machines, but SSH does not reach {unknown}. \
          Restore SSH access, and run the same command again"
     );
+    // Without a quorum that reports the voters, they are guessed from the folder's lists.
     let guessed =
         || Hosts::from_iter(goal.members().chain(goal.revoked.difference(&goal.history.removed)).cloned());
     let voters = facts.quorum().map_or_else(|| &guessed() - &goal.standbys, |quorum| quorum.voters.clone());
+    // These machines have a certificate that the new lists revoke, and this run cannot give them a new one.
     let cut_off = goal.cut_off(facts);
     let waiting = listed(cut_off.iter().filter(|host| goal.configs.contains_key(*host)));
     refuse_if!(
@@ -322,6 +334,7 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
         "{waiting} must get new certificates before the old certificates are revoked, but `cairn apply` \
          cannot install files there. Fix the error below, and run the same command again"
     );
+    // Without a quorum, a stopped machine that SSH reaches counts as running, because the run will start it.
     let runs = |host: &String| {
         facts.server(host).is_some() || facts.quorum().is_none() && facts.machine(host).is_some()
     };

@@ -1,5 +1,8 @@
 //! Carries out an approved plan. A run observes the machines before each step, and checks the result after
 //! it.
+//!
+//! A step *withdraws* access if it installs certificates or revocation lists, removes a member or disables a
+//! service. Such steps need no package, and continue on the other machines after one machine has failed.
 
 mod failures;
 
@@ -57,24 +60,27 @@ pub(super) fn run(
     timeout: Duration,
 ) -> Result<Plan, String> {
     let goal = &mut goal.clone();
-    let mut taken = Vec::new();
-    let mut since = world.now();
+    let mut performed_steps = Vec::new();
+    let mut last_progress = world.now();
     let mut has_uploaded = false;
-    let mut is_recorded = goal.exists;
+    let mut is_existence_recorded = goal.exists;
     let mut is_creating = goal.history.is_creating;
     loop {
         let facts = world.observe()?;
-        let mut plan = match plan(goal, &facts).and_then(|plan| require_approved(plan, &taken, approved)) {
-            Ok(plan) => plan,
-            Err(why) if world.now() > since + SETTLING => return Err(why),
-            Err(_) => {
-                world.pause();
-                continue;
-            }
-        };
-        if !is_recorded && !is_empty(goal, &facts) {
+        let mut plan =
+            match plan(goal, &facts).and_then(|plan| require_approved(plan, &performed_steps, approved)) {
+                Ok(plan) => plan,
+                Err(why) if world.now() > last_progress + SETTLING => return Err(why),
+                Err(_) => {
+                    world.pause();
+                    continue;
+                }
+            };
+        // The folder records the cluster as soon as a machine shows a sign of it, so that it is never created
+        // twice.
+        if !is_existence_recorded && !is_empty(goal, &facts) {
             world.record(Milestone::Exists)?;
-            is_recorded = true;
+            is_existence_recorded = true;
         }
         if is_creating && facts.quorum().is_some_and(|quorum| quorum.has_authentication == Some(true)) {
             world.record(Milestone::Finished)?;
@@ -85,13 +91,15 @@ pub(super) fn run(
         }
         let step = plan.steps.remove(0);
         let may_install = !step.action.withdraws() && step.action != Action::Revoke;
+        // All packages are uploaded once, before the first step that may install one. An upload is slow, so
+        // the machines are then observed again.
         if may_install && !std::mem::replace(&mut has_uploaded, true) {
             let planned = |host: &&String| approved.steps.iter().any(|step| step.hosts.contains(*host));
             let outdated = goal.reached(&facts).filter(|(.., machine)| goal.new_package(machine).is_some());
             let hosts = Hosts::from_iter(outdated.map(|(host, ..)| host).filter(planned).cloned());
             if !hosts.is_empty() {
                 world.upload(&hosts, &facts)?;
-                since = world.now();
+                last_progress = world.now();
                 continue;
             }
         }
@@ -99,11 +107,12 @@ pub(super) fn run(
             world.record(Milestone::Begun)?;
             is_creating = true;
         }
+        // The step is printed in the words that the operator has approved, if the approved plan has it.
         let planned =
             approved.steps.iter().find(|one| (one.action, &one.hosts) == (step.action, &step.hosts));
-        let number = taken.len() + 1;
+        let number = performed_steps.len() + 1;
         world.report(&format!("[{number}/{}] {}", number + plan.steps.len(), planned.unwrap_or(&step).text));
-        taken.push(step.clone());
+        performed_steps.push(step.clone());
         if step.action == Action::Revoke {
             goal.revoke(&step.hosts, &world.revoke(&step.hosts)?);
             let in_use = goal.reached(&facts).filter(|(.., machine)| machine.is_in_use());
@@ -112,13 +121,13 @@ pub(super) fn run(
                 hosts: in_use.map(|(host, ..)| host.clone()).collect(),
                 ..step
             };
-            failures::withdraw(world, goal, &lists, &facts, approved, &taken, timeout)?;
+            failures::withdraw(world, goal, &lists, &facts, approved, &performed_steps, timeout)?;
         } else if step.action.withdraws() {
-            failures::withdraw(world, goal, &step, &facts, approved, &taken, timeout)?;
+            failures::withdraw(world, goal, &step, &facts, approved, &performed_steps, timeout)?;
         } else {
             perform_step(world, goal, &step, &facts, timeout)?;
         }
-        since = world.now();
+        last_progress = world.now();
     }
 }
 
@@ -130,6 +139,7 @@ pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
 }
 
+/// Whether the approval of the step `approved` also permits `step`.
 fn covers(approved: &Step, step: &Step) -> bool {
     // An approved start also covers the steps for a running machine, because the machine may have come up by
     // itself, with its earlier files.
@@ -143,7 +153,7 @@ fn covers(approved: &Step, step: &Step) -> bool {
 }
 
 /// Fails if a new plan leaves out a machine, or begins with a step, that the operator has not approved.
-fn require_approved(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
+fn require_approved(plan: Plan, performed_steps: &[Step], approved: &Plan) -> Result<Plan, String> {
     let new = Vec::from_iter(
         plan.left_out
             .iter()
@@ -153,12 +163,15 @@ fn require_approved(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan,
     if !new.is_empty() {
         return Err(new.join("\n"));
     }
-    plan.steps.first().and_then(|step| why_not_approved(step, taken, approved)).map_or(Ok(plan), Err)
+    plan.steps
+        .first()
+        .and_then(|step| why_not_approved(step, performed_steps, approved))
+        .map_or(Ok(plan), Err)
 }
 
 /// If a step was not approved, or was already performed, returns the error message for it.
-fn why_not_approved(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
-    if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) {
+fn why_not_approved(step: &Step, performed_steps: &[Step], approved: &Plan) -> Option<String> {
+    if performed_steps.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) {
         Some(format!("a step that was already done is needed again: {}", step.text))
     } else if !approved.steps.iter().any(|one| covers(one, step)) {
         Some(format!("the machines now need a step that was not in the confirmed plan: {}", step.text))
@@ -167,6 +180,8 @@ fn why_not_approved(step: &Step, taken: &[Step], approved: &Plan) -> Option<Stri
     }
 }
 
+/// Performs a step on each of its machines, and verifies the result. After a failed restart, it restores the
+/// previous settings. `before` has the facts from before the step.
 fn perform_step(
     world: &mut dyn World,
     goal: &Goal,
@@ -213,11 +228,14 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
     if !starts && !step.action.is_reloaded() {
         return Ok(());
     }
+    // After a reload of files, a server has to respond only if it did so before.
     let is_healthy = |facts: &Facts, host: &str| match starts {
         true => facts.is_ready(host),
         false => facts.server(host).is_some() || before.server(host).is_none(),
     };
     let began = world.now();
+    // These are the process IDs at the first observation. A different ID later means that the service has
+    // exited.
     let mut first = None;
     let mut ready_since = None;
     let mut reported = began;

@@ -27,9 +27,13 @@ pub(super) struct Seal {
 pub(super) struct Report {
     /// The variables in `cairn.env`.
     pub file: Variables,
+    /// The variables that the unit sets before `cairn.env`, and those that it sets after it.
     pub unit_variables: [Variables; 2],
+    /// The environment of the running server.
     pub process: Variables,
+    /// The plain digests of the files, by name.
     pub digests: BTreeMap<String, String>,
+    /// The plain digest of the settings as a whole.
     pub settings: String,
 }
 
@@ -50,14 +54,19 @@ impl Seal {
         Ok(Seal { known, ..seal })
     }
 
+    /// The keyed digest of a text.
     fn of(&self, text: &str) -> String {
         digest(format!("{}{text}", self.key).as_bytes())
     }
 
+    /// The keyed digest of a variable's assignment, and its value.
     fn variable(&self, name: &str, value: &str) -> (String, String) {
         (self.of(&format!("{name}={value}\0")), value.to_owned())
     }
 
+    /// Decodes the output of the script. Its fact `digests` has a line for each sealed item, with the digest
+    /// and a label: `SOURCE.NAME` for a variable, `content.N` for the Nth file in the fact `names`, or
+    /// `settings`.
     pub(super) fn open(&self, found: &Files) -> Report {
         let [digests, names, harmless] = ["digests", "names", "harmless"].map(|name| text(found, name));
         let digests = BTreeMap::from_iter(
@@ -70,6 +79,7 @@ impl Seal {
             value => value.cloned(),
         };
         let opened = |name: &str, digest: &str| known(name, digest).unwrap_or(digest.to_owned());
+        // Returns the digests whose label has a prefix, each with the rest of its label.
         let below = |prefix: String| {
             Vec::from_iter(
                 digests.iter().filter_map(|(label, digest)| Some((label.strip_prefix(&prefix)?, *digest))),
@@ -78,6 +88,8 @@ impl Seal {
         let variables = |source: &str| {
             let all = below(format!("{source}.")).into_iter().filter(|(name, _)| !name.contains('.'));
             Variables::from_iter(all.map(|(name, digest)| {
+                // A list of secrets also has a digest for each item, labeled `SOURCE.NAME.N`, so that the
+                // known items of an unknown list are recognized.
                 let value =
                     known(name, digest).unwrap_or_else(|| match &below(format!("{source}.{name}."))[..] {
                         [] => digest.to_owned(),

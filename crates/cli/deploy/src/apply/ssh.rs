@@ -64,17 +64,18 @@ impl Session {
     pub(super) fn open(host: &str, user: &str, password: &mut Option<String>) -> Result<Session, OpenError> {
         let session = Session::spawn(host, user)
             .map_err(|error| OpenError::Fatal(format!("cannot run ssh: {error}")))?;
-        let mut is_rejected = false;
+        // Once a password has been sent, another prompt or an exit means that sudo has rejected it.
+        let mut has_sent_password = false;
         loop {
             let mark = session.pipes().receive();
             match mark {
-                Ok(("@password@", _)) if is_rejected && !io::stdin().is_terminal() => break,
+                Ok(("@password@", _)) if has_sent_password && !io::stdin().is_terminal() => break,
                 Ok(("@password@", _)) => {}
                 Ok(_) => return session.begin().map_err(OpenError::Unreachable),
-                Err(_) if is_rejected => break,
+                Err(_) if has_sent_password => break,
                 Err(why) => return Err(OpenError::Unreachable(why)),
             }
-            if is_rejected || password.is_none() {
+            if has_sent_password || password.is_none() {
                 *password = ctl::prompt_password(&format!("Password for sudo on {host}: "))
                     .ok()
                     .filter(|typed| !typed.is_empty());
@@ -85,7 +86,7 @@ impl Session {
                 ))
             })?;
             session.pipes().send(format!("{typed}\n").as_bytes()).map_err(OpenError::Fatal)?;
-            is_rejected = true;
+            has_sent_password = true;
         }
         Err(OpenError::Fatal(format!(
             "sudo on {host} has refused the password, or the user may not use sudo. Check the password and \
@@ -142,6 +143,7 @@ impl Session {
     /// Calls functions of the scripts in `remote` until one fails, and returns their output. The shell reads
     /// all calls before it begins, and finishes them even if the connection breaks.
     pub(super) fn call(&mut self, calls: &[Vec<&str>]) -> Result<String, String> {
+        // Each call is a function's name and its arguments. `portable` quotes a word for any shell.
         let lines =
             calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| portable(word))).join(" "));
         self.pipes().exchange(format!("call {}\n", portable(&Vec::from_iter(lines).join("\n"))).as_bytes())
@@ -152,6 +154,7 @@ impl Session {
         self.pipes().exchange(b"lock\n")
     }
 
+    /// Announces a package's size and digest, and sends its bytes when the remote shell is ready for them.
     pub(super) fn upload(&mut self, package: &[u8]) -> Result<String, String> {
         let line = format!("upload {} {}\n", package.len(), crate::files::digest(package));
         let mut pipes = self.pipes();

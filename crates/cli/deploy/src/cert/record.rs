@@ -88,6 +88,7 @@ impl Record {
                 format!("{} is damaged ({error}): restore the file from a backup", file.display())
             })?;
         } else {
+            // Without a record, any existing CA may have signed certificates that are unknown here.
             record.stored.incomplete = record.trusted();
         }
         for folder in machines.iter().map(PathBuf::as_path).chain([certs]) {
@@ -99,6 +100,8 @@ impl Record {
     fn import_directory(&mut self, folder: &Path) {
         for file in entries(folder).filter(|file| file.extension().is_some_and(|suffix| suffix == "crt")) {
             for found in Issued::in_file(&file) {
+                // A certificate that was missing from the record shows that its CA may have signed other such
+                // certificates.
                 let issuer = self.add(&found, owners_in(&found));
                 self.stored.incomplete.extend(issuer);
             }
@@ -128,6 +131,7 @@ impl Record {
         if self.stored.certificates.iter().any(|entry| entry.serial == serial) {
             return None;
         }
+        // `is_below` checks that the CA has signed the certificate.
         let (ca, issuer) = self.cas().find(|(_, ca)| certificate.is_below(ca))?;
         let ca = ca.to_owned();
         let issuer = issuer.serial().to_string();
@@ -136,7 +140,9 @@ impl Record {
         Some(issuer)
     }
 
-    /// Like [`Signer::issue`], but it always replaces a revoked certificate.
+    /// Issues and records a certificate, and writes it with its key to `dir` under the base name `name`.
+    /// Returns the new files. An existing certificate is overwritten only if `replace` is set, or if it is
+    /// revoked.
     pub(crate) fn issue(
         &mut self,
         signer: Signer<'_>,
@@ -146,7 +152,8 @@ impl Record {
         replace: bool,
     ) -> Result<Vec<PathBuf>, tls::Error> {
         let earlier = Issued::in_file(&dir.join(format!("{name}.crt")));
-        let is_revoked = |one: &Issued| self.is_listed(holder.ca_names().0, &one.serial().to_string());
+        let is_revoked =
+            |one: &Issued| self.is_on_revocation_list(holder.ca_names().0, &one.serial().to_string());
         signer.issue(dir, name, holder, replace || earlier.first().is_some_and(is_revoked), |certificate| {
             self.add(&certificate, owners);
             self.save().map_err(tls::Error::Settings)
@@ -158,6 +165,7 @@ impl Record {
     pub(super) fn revoke(&mut self, owner: &Owner) -> Vec<Entry> {
         let all = Vec::from_iter(self.of(owner).cloned());
         all.iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial.clone()));
+        // An explicit revocation means distrust, even if the machine was only retired before.
         self.stored.retired.remove(owner.name());
         all
     }
@@ -262,6 +270,7 @@ impl Record {
         &self.stored.certificates
     }
 
+    /// The certificates that were issued to `owner`.
     pub(crate) fn of(&self, owner: &Owner) -> impl Iterator<Item = &Entry> {
         self.all().iter().filter(move |entry| entry.owners.contains(owner))
     }
@@ -269,15 +278,15 @@ impl Record {
     /// Whether `owner` was revoked, and has got no certificate since.
     pub(crate) fn is_revoked(&self, owner: &Owner) -> bool {
         self.of(owner).next().is_some()
-            && self.of(owner).all(|entry| self.is_listed(&entry.ca, &entry.serial))
+            && self.of(owner).all(|entry| self.is_on_revocation_list(&entry.ca, &entry.serial))
     }
 
-    fn is_listed(&self, ca: &str, serial: &str) -> bool {
+    fn is_on_revocation_list(&self, ca: &str, serial: &str) -> bool {
         self.stored.revoked.get(ca).is_some_and(|list| list.contains_key(serial))
     }
 
     pub(super) fn state(&self, entry: &Entry) -> &'static str {
-        if self.is_listed(&entry.ca, &entry.serial) {
+        if self.is_on_revocation_list(&entry.ca, &entry.serial) {
             "revoked"
         } else if !self.trusted().contains(&entry.issuer) {
             "CA replaced"
@@ -297,6 +306,7 @@ Only a new CA invalidates them: see docs/revoke.md.\n",
         )
     }
 
+    /// The serial numbers of the current CAs.
     fn trusted(&self) -> BTreeSet<String> {
         self.cas().map(|(_, ca)| ca.serial().to_string()).collect()
     }

@@ -57,7 +57,10 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args("cert revoke requires exactly one argument: the user or machine"));
     };
     let certs = find_certs(call)?;
+    // The signer is needed only for root's new certificate. It is created first, so that an invalid `--days`
+    // changes nothing.
     let signer = super::signer(call, &certs)?;
+    // These are the machines' directories, if the CAs belong to a cluster folder.
     let machines = machines(&certs);
     let mut record = Record::open(&certs, &machines)?;
     let owner = find_owner(&record, name, call.flags.text("only"))?;
@@ -80,6 +83,7 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         );
     }
     text += &match owner {
+        // `cairn apply` needs a valid certificate for root to install the revocation lists.
         Owner::User(_) if name == "root" => {
             let issued = record.issue(signer, (&certs, name), Holder::Client(name), vec![owner], true);
             issued.map_err(|error| error.to_string())?;
@@ -124,6 +128,8 @@ fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
     let mut text = String::new();
     for machine in machines {
         let variables = env_file::variables(&read(&machine.join(SETTINGS))?);
+        // `LISTS` has the variables for the revocation lists, each with the path at which `apply` installs
+        // the list. A machine with another path would not read the new list.
         for (name, path) in
             LISTS.into_iter().filter(|(name, path)| variables.get(*name).is_some_and(|own| own != path))
         {

@@ -16,6 +16,8 @@ use super::{Files, Folder, SETTINGS, named_files};
 use crate::env_file::{self, Assignment, Variables, assignments, value};
 use crate::files::{self, SHARED, read};
 
+/// Rewrites shell syntax that systemd would misread, such as `export` and trailing comments. An error names
+/// `file` and the line.
 pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
     env_file::corrected(text).map_err(|(line, why)| format!("{}, line {line}: {why}", file.display()))
 }
@@ -24,8 +26,8 @@ pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
 struct Lines(Vec<(String, Assignment)>);
 
 impl Lines {
-    /// Prefixes a complaint's message with a file and line: that of the last assignment to the first of its
-    /// variables that the operator has set.
+    /// Prefixes a complaint's message with a file and line. It finds the first of the complaint's variables
+    /// that the operator has set, and uses the last assignment to that variable.
     fn place(&self, host: &str, (variables, message): &Complaint) -> String {
         match variables.iter().find_map(|name| self.0.iter().rfind(|(_, one)| one.name == *name)) {
             Some((place, _)) => format!("{place}: {message}"),
@@ -49,6 +51,8 @@ pub(super) fn machine(
     let shared_file = folder.dir.join(SHARED);
     let own_file = folder.dir.join(host).join(SETTINGS);
     let earlier = read(&own_file)?;
+    // The comment line `OWN_LINES` separates the generated part, which begins with `HEADER`, from the lines
+    // that the operator has added.
     let (generated, own) = earlier.split_once(OWN_LINES).unwrap_or(("", &earlier));
     if own.contains(HEADER) {
         return Err(format!(
@@ -60,19 +64,21 @@ pub(super) fn machine(
     // Empty lines replace the generated part, so that errors have the line numbers of the real file.
     let own = "\n".repeat(generated.matches('\n').count()) + own;
     let mut shared = corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?;
-    let mine = corrected(&own_file, &own)?;
-    // Only a standby has generated lines `after` the shared ones. They have its own list of machines, so the
-    // shared `ETCD_JOIN` is removed.
+    let corrected_own = corrected(&own_file, &own)?;
+    // Only a standby has generated lines `after` the shared ones. The shared `ETCD_JOIN` lists the members,
+    // which a standby must not join, so it is removed.
     for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
         shared.replace_range(one.span, "");
     }
-    let text = format!("{before}{shared}\n{after}{OWN_LINES}\n{}", mine.trim_start());
+    let text = format!("{before}{shared}\n{after}{OWN_LINES}\n{}", corrected_own.trim_start());
     let (variables, earlier) = (env_file::variables(&text), env_file::variables(&earlier));
     let lines = [(&shared_file, &folder.shared.0), (&own_file, &own)].into_iter().flat_map(|(file, text)| {
         assignments(text).into_iter().map(move |one| (format!("{}, line {}", file.display(), one.line), one))
     });
     let lines = Lines(lines.collect());
 
+    // These are the variables as systemd would read them without the correction, that is, without the lines
+    // that begin with `export`.
     let mut unexported = env_file::variables(&format!("{}\n{own}", folder.shared.0));
     unexported.entry("ETCD_DATA_DIR".to_owned()).or_insert("/var/lib/cairn".to_owned());
     for (place, Assignment { name, .. }) in lines.0.iter().filter(|(_, one)| one.is_exported) {
@@ -93,6 +99,7 @@ pub(super) fn machine(
 
     let mut files = Files::from([(SETTINGS.to_owned(), text.into_bytes())]);
     let mut keys = Vec::new();
+    // The files in `ISSUED` come from the CAs, and are added later.
     for (name, file) in named_files(&variables).filter(|(_, file)| !files::ISSUED.contains(file)) {
         // All machines need the same backup key, so it is also looked for in the other machines' directories.
         let holders = hosts.iter().filter(|other| *other == host || name == BACKUP_KEY);
@@ -154,6 +161,7 @@ fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<Comp
     };
     let system = System { read: &read, is_own_host: &|other| other == host, ..System::EMPTY };
     let loaded = load(&Line::read(&["cairn".to_owned()], |_| false), &Vec::from_iter(variables), &system);
+    // A refusal for a missing file is ignored, because the file may exist on the machine.
     if let LoadOutcome::Refuse(Invalid { flags, message }) = loaded.outcome
         && !lacks_file.get()
     {

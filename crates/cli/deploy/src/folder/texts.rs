@@ -129,6 +129,7 @@ pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> 
     };
     let client = with_port(host, 2379);
     let peer = with_port(host, 2380);
+    // A member that is to form a cluster alone must be configured with that size.
     let size = if members == [host] { "ETCD_CLUSTER_SIZE=1\n" } else { "" };
     let before = format!(
         "{HEADER}
@@ -158,6 +159,7 @@ pub(crate) fn apply_command(dir: &Path) -> String {
 
 /// The text of `client.env`.
 pub(crate) fn client(hosts: &[String], certs: &Path) -> String {
+    // `portable` quotes a word for any shell.
     let endpoints = portable(&endpoints(hosts));
     let certs = portable(&certs.to_string_lossy());
     format!(
@@ -190,6 +192,7 @@ scrape_configs:
 pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
     // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor
     // follows it.
+    // These are the characters that would break the string, the template or the anchor.
     let is_plain = given.chars().all(|c| c.is_ascii_graphic() && !"\"\\{}#".contains(c));
     let is_url = is_plain && given.contains("://");
     if !given.is_empty() && !is_url {

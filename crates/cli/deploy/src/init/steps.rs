@@ -47,11 +47,13 @@ impl Steps<'_> {
             text += "This is a NEW cluster with new CAs. To change an existing cluster instead, pass its \
                      cluster folder in --dir.\n";
         } else if self.folder.shared.get(STATE) != "existing" {
+            // `apply` sets `ETCD_INITIAL_CLUSTER_STATE` to `existing` once it has seen the cluster.
             text += &format!("If the cluster has not been started yet, follow {dir}/steps.txt.\n");
         }
         text
     }
 
+    /// The instructions for creating the cluster.
     pub(super) fn create(&self) -> String {
         let dir = self.dir();
         let apply = apply_command(&self.folder.dir);
@@ -82,15 +84,15 @@ Give kube-apiserver these flags, and copy their files from {dir}/certs to a fold
         text
     }
 
-    /// The next steps after a change of an existing folder. `known` has the members and the standbys from
-    /// before the change.
-    pub(super) fn change(&self, known: &[Vec<String>; 2], has_renewed: bool) -> String {
+    /// The next steps after a change of an existing folder. `previous_lists` has the members and the standbys
+    /// from before the change.
+    pub(super) fn change(&self, previous_lists: &[Vec<String>; 2], has_renewed: bool) -> String {
         let dir = self.dir();
         let apply = apply_command(&self.folder.dir);
-        let adds = self.lists.concat().iter().any(|host| !known.concat().contains(host));
-        let package = if adds { " --package cairn_*.deb" } else { "" };
+        let adds_machines = self.lists.concat().iter().any(|host| !previous_lists.concat().contains(host));
+        let package = if adds_machines { " --package cairn_*.deb" } else { "" };
         let mut text = format!("Review and make the changes on the machines:\n    {apply}{package}\n");
-        if self.lists != known {
+        if self.lists != previous_lists {
             text += &format!("    . {dir}/client.env\n");
             text += &format!("Update your clients' endpoints, and your Prometheus from {dir}/prometheus.\n");
         }

@@ -35,7 +35,7 @@ const MAX_BYTES: usize = 1 << 20;
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 /// The time between two attempts to open a watch (etcd's figure).
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a watch of the cluster may wait for its readers. Then it is closed, and opened again when one of
 /// them reads.
@@ -46,6 +46,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One watch on the cluster. It is closed when its last reader leaves.
 pub(super) struct Feed {
+    /// The keys, filters and credentials of the watch.
     pub(super) kind: Arc<Kind>,
     state: Mutex<State>,
     /// Wakes the task to request progress.
@@ -57,7 +58,7 @@ pub(super) struct Feed {
     /// Whether other feeds watch the same keys, so that a reader may be able to move to a shared one.
     pub(super) has_other_feeds: AtomicBool,
     /// The bytes in all feeds.
-    kept: Arc<AtomicUsize>,
+    total_bytes: Arc<AtomicUsize>,
     task: OnceLock<AbortHandle>,
 }
 
@@ -68,7 +69,9 @@ pub(super) struct Feed {
 struct State {
     pieces: VecDeque<Piece>,
     bytes: usize,
+    /// The revision after which the buffer has all events. It rises when old events are removed.
     floor: i64,
+    /// The revision up to which all events have arrived from the cluster.
     position: i64,
     /// Progress is requested until `position` reaches this revision.
     wanted: i64,
@@ -145,7 +148,7 @@ pub(super) enum Taken {
 
 impl Feed {
     /// A feed of all events after `position`. `newest` is the cluster's last known revision.
-    pub(super) fn new(kind: Arc<Kind>, position: i64, newest: i64, kept: Arc<AtomicUsize>) -> Feed {
+    pub(super) fn new(kind: Arc<Kind>, position: i64, newest: i64, total_bytes: Arc<AtomicUsize>) -> Feed {
         let state = State {
             pieces: VecDeque::new(),
             bytes: 0,
@@ -167,7 +170,7 @@ impl Feed {
             drained: Notify::new(),
             confirmed_or_ended: Notify::new(),
             has_other_feeds: AtomicBool::new(false),
-            kept,
+            total_bytes,
             task: OnceLock::new(),
         }
     }
@@ -207,6 +210,8 @@ impl Feed {
     /// all events.
     pub(super) fn serves(&self, next: i64) -> Option<i64> {
         let state = self.state.lock();
+        // A feed that is still catching up with the cluster accepts no reader that is ahead of it, since that
+        // reader would have to wait.
         let is_near = next <= state.position + 1 || state.position >= state.wanted;
         (state.end.is_none() && state.floor < next && is_near).then_some(state.floor)
     }
@@ -251,6 +256,7 @@ impl Feed {
         let first = state.pieces.partition_point(|piece| piece.last() < next);
         let revision = state.pieces.get(first).and_then(|piece| piece.revisions(next).next());
         let last = revision.unwrap_or(next).max(batched).min(to);
+        // The matching events of consecutive pieces are joined into one response, up to a size limit.
         if let Some(part) =
             Part::joined(state.pieces.range(first..).map_while(|piece| piece.part(next, last)))
         {
@@ -263,6 +269,8 @@ impl Feed {
         let State { readers, drained, position, notices, .. } = &mut *state;
         if let Some(reader) = readers.get_mut(&reader) {
             reader.is_notified = false;
+            // If the reader has a limit `to` that the feed has not reached, it is notified when the feed gets
+            // there.
             reader.awaits = if to == i64::MAX || *position >= to { i64::MAX } else { to };
             if !has_more && !reader.is_drained {
                 reader.is_drained = true;
@@ -308,7 +316,7 @@ impl Feed {
             // Reopen without a delay if the cluster was ahead of a watch from the current revision. The next
             // watch then starts right after `position`.
             if !(from_now && position < upstream.seen.revision()) {
-                sleep(RETRY).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -337,6 +345,8 @@ impl Feed {
                             return Some(canceled(&response));
                         }
                         let revision = response.header.map_or(0, |header| header.revision);
+                        // The watch began at a later revision than `position`, so events may be missing. It
+                        // is reopened right after `position`.
                         if from_now && response.created && revision > self.state.lock().position {
                             return None;
                         }
@@ -366,8 +376,9 @@ impl Feed {
         let known = response.events.partition_point(|event| revision_of(event) <= state.position);
         if let Some(piece) = Piece::new(&response.events[known..]) {
             state.position = piece.last();
+            // A piece's weight is its approximate memory in bytes.
             state.bytes += piece.weight();
-            self.kept.fetch_add(piece.weight(), Ordering::Relaxed);
+            self.total_bytes.fetch_add(piece.weight(), Ordering::Relaxed);
             state.pieces.push_back(piece);
             state.drained = 0;
             metrics.events_coalesced.inc_by(state.readers.len().saturating_sub(1) as u64);
@@ -381,24 +392,27 @@ impl Feed {
             let is_notice = response.watch_id >= 0;
             state.notices += u64::from(is_notice);
             let position = state.position;
+            // If other feeds watch the same keys, any progress may allow a reader to move to one of them, so
+            // all readers are notified.
             let is_for_all = is_notice || self.has_other_feeds.load(Ordering::Relaxed);
             state.notify(|reader| is_for_all || reader.awaits <= position);
         }
     }
 
-    /// Removes the oldest events if there are too many, once one reader has taken all. If no reader does,
-    /// this waits, so that the cluster is not read from. If all feeds together have too many bytes and
-    /// `drop_unread` is set, events are removed although readers have not taken them.
+    /// Removes the oldest events if the buffer is over its limit. Events are removed only after at least one
+    /// reader has drained the feed. Until then this function waits, which stops the reading from the cluster.
+    /// If all feeds together have too many bytes and `drop_unread` is set, events are removed although
+    /// readers have not taken them.
     async fn make_room(&self, drop_unread: bool) {
         loop {
             {
                 let mut state = self.state.lock();
-                let is_over_total_limit = self.kept.load(Ordering::Relaxed) > MAX_TOTAL_BYTES;
+                let is_over_total_limit = self.total_bytes.load(Ordering::Relaxed) > MAX_TOTAL_BYTES;
                 if !state.is_paused && state.bytes <= if is_over_total_limit { 0 } else { MAX_BYTES } {
                     return;
                 }
                 state.is_paused = state.drained == 0 && !state.readers.is_empty();
-                let left = if state.is_paused && !(is_over_total_limit && drop_unread) {
+                let bytes_to_keep = if state.is_paused && !(is_over_total_limit && drop_unread) {
                     usize::MAX
                 } else if is_over_total_limit {
                     0
@@ -407,13 +421,13 @@ impl Feed {
                     MAX_BYTES / 2
                 };
                 // The newest piece stays for readers that are a little slower than the first.
-                while state.bytes > left
+                while state.bytes > bytes_to_keep
                     && (state.is_paused || state.pieces.len() > 1)
                     && let Some(piece) = state.pieces.pop_front()
                 {
                     state.floor = piece.last();
                     state.bytes -= piece.weight();
-                    self.kept.fetch_sub(piece.weight(), Ordering::Relaxed);
+                    self.total_bytes.fetch_sub(piece.weight(), Ordering::Relaxed);
                 }
                 if !state.is_paused {
                     return;
@@ -433,7 +447,7 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.kept.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
     }
 }
 
@@ -562,30 +576,30 @@ mod tests {
         assert_eq!(last(feed.take(fast, 5, i64::MAX, i64::MAX)), Err("nothing"));
         assert!(feed.make_room(false).now_or_never().is_some());
         assert_eq!(last(feed.take(slow, 1, i64::MAX, i64::MAX)), Err("gone"));
-        assert!(feed.kept.load(Ordering::Relaxed) <= MAX_BYTES);
+        assert!(feed.total_bytes.load(Ordering::Relaxed) <= MAX_BYTES);
         feed.add_response(&response(&[5], MAX_BYTES), &metrics);
         assert!(feed.make_room(false).now_or_never().is_none());
         assert_eq!(feed.leave(slow), 1);
         assert_eq!(feed.leave(fast), 0);
         assert!(feed.make_room(false).now_or_never().is_some());
-        let kept = Arc::clone(&feed.kept);
+        let total_bytes = Arc::clone(&feed.total_bytes);
         drop(feed);
-        assert_eq!(kept.load(Ordering::Relaxed), 0);
+        assert_eq!(total_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn over_the_limit_nothing_is_kept_for_slow_readers() {
         let feed = feed(0, 0);
         let metrics = Metrics::new();
-        feed.kept.fetch_add(MAX_TOTAL_BYTES, Ordering::Relaxed);
+        feed.total_bytes.fetch_add(MAX_TOTAL_BYTES, Ordering::Relaxed);
         let (reader, _) = feed.join(&Arc::new(Mailbox::default()), 1);
         feed.add_response(&response(&[1], 100), &metrics);
-        let kept = || feed.kept.load(Ordering::Relaxed);
+        let total_bytes = || feed.total_bytes.load(Ordering::Relaxed);
         assert!(feed.make_room(false).now_or_never().is_none(), "it goes on when somebody reads");
-        assert!(kept() > MAX_TOTAL_BYTES, "somebody may be about to");
+        assert!(total_bytes() > MAX_TOTAL_BYTES, "somebody may be about to");
         for _ in 0..2 {
             assert!(feed.make_room(true).now_or_never().is_none());
-            assert_eq!(kept(), MAX_TOTAL_BYTES);
+            assert_eq!(total_bytes(), MAX_TOTAL_BYTES);
         }
         assert_eq!(last(feed.take(reader, 1, i64::MAX, i64::MAX)), Err("gone"));
         feed.leave(reader);

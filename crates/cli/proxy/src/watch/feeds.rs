@@ -30,9 +30,10 @@ pub(crate) struct Feeds {
     pub(super) upstream: Upstream,
     metrics: Metrics,
     groups: Mutex<HashMap<Arc<Kind>, Vec<Arc<Feed>>>>,
+    /// The permission checks that are in progress.
     checks: Mutex<HashMap<Arc<Kind>, Check>>,
     /// The bytes in all feeds.
-    kept: Arc<AtomicUsize>,
+    total_bytes: Arc<AtomicUsize>,
 }
 
 /// A watcher's subscription to a feed, which ends when this is dropped.
@@ -44,7 +45,13 @@ pub(super) struct Subscription {
 
 impl Feeds {
     pub(crate) fn new(upstream: Upstream, metrics: Metrics) -> Feeds {
-        Feeds { upstream, metrics, groups: Mutex::default(), checks: Mutex::default(), kept: Arc::default() }
+        Feeds {
+            upstream,
+            metrics,
+            groups: Mutex::default(),
+            checks: Mutex::default(),
+            total_bytes: Arc::default(),
+        }
     }
 
     /// Subscribes a watcher to a feed that has all events from `next` on. Opens one if there is none.
@@ -59,12 +66,13 @@ impl Feeds {
         let group = groups.entry(Arc::clone(kind)).or_default();
         let feed = best(group, next).unwrap_or_else(|| {
             let newest = self.upstream.seen.revision();
-            let feed = Arc::new(Feed::new(Arc::clone(kind), next - 1, newest, Arc::clone(&self.kept)));
+            let feed = Arc::new(Feed::new(Arc::clone(kind), next - 1, newest, Arc::clone(&self.total_bytes)));
             feed.start(self.upstream.clone(), self.metrics.clone());
             group.push(Arc::clone(&feed));
             mark_other_feeds(group);
             feed
         });
+        // The feed notifies the watcher of new events by putting `watch_id` into the `mailbox` of its stream.
         let (reader, readers) = feed.join(mailbox, watch_id);
         if readers > 1 {
             self.metrics.watchers_coalesced.inc();
@@ -72,7 +80,8 @@ impl Feeds {
         Subscription { feeds: Arc::clone(self), feed, reader }
     }
 
-    /// Whether a feed that began later also has the next events of a watcher.
+    /// Whether a watcher that reads `feed`, and needs the revision `next`, should move to another feed.
+    /// Watchers gather on the feed with the highest floor, so that the other feeds can be closed.
     pub(super) fn has_better(&self, feed: &Arc<Feed>, next: i64) -> bool {
         let groups = self.groups.lock();
         let best = groups.get(&feed.kind).and_then(|group| best(group, next));
@@ -81,8 +90,8 @@ impl Feeds {
 
     fn leave(&self, feed: &Arc<Feed>, reader: u64) {
         let mut groups = self.groups.lock();
-        let left = feed.leave(reader);
-        if left > 0 {
+        let remaining_readers = feed.leave(reader);
+        if remaining_readers > 0 {
             self.metrics.watchers_coalesced.dec();
             return;
         }
@@ -130,6 +139,7 @@ impl Feeds {
             // Either the responding member is behind, or the cluster was restored from a backup. A
             // linearizable read distinguishes the two.
             if let Ok(response) = read(false).await {
+                // If even this response is older, the proxy's newest known revision is lowered to it.
                 self.upstream.seen.correct(&header_of(&response), before);
             }
         }
@@ -137,8 +147,9 @@ impl Feeds {
     }
 }
 
-/// The feed that began last, among those that have all events from `next` on.
+/// The feed with the highest floor, among those that have all events from `next` on.
 fn best(group: &[Arc<Feed>], next: i64) -> Option<Arc<Feed>> {
+    // `serves` returns the feed's floor if a reader can start there at `next`.
     let able = group.iter().filter_map(|feed| Some((feed.serves(next)?, feed)));
     able.max_by_key(|(floor, _)| *floor).map(|(_, feed)| Arc::clone(feed))
 }

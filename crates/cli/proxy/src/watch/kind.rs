@@ -29,13 +29,14 @@ const HAS_LEADER: &str = "hasleader";
 impl WatchMetadata {
     pub(super) fn new(metadata: &MetadataMap) -> WatchMetadata {
         let names = CREDENTIALS.into_iter().chain([HAS_LEADER]);
-        let shown = names.filter_map(|name| {
+        let present = names.filter_map(|name| {
             let value = metadata.get(name)?;
             Some((name, Bytes::copy_from_slice(value.as_bytes())))
         });
-        WatchMetadata(shown.collect())
+        WatchMetadata(present.collect())
     }
 
+    /// The metadata for the proxy's own requests to the cluster, on behalf of these watchers.
     pub(super) fn metadata(&self) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         metadata.insert("client-api-version", MetadataValue::from_static(client::VERSION));
@@ -58,7 +59,7 @@ impl Kind {
         // For a watch an empty key means the smallest key.
         let smallest = Bytes::from_static(b"\0");
         let key = if create.key.is_empty() { &smallest } else { &create.key };
-        // Copied, since slices would keep the whole buffer of the connection.
+        // The keys are copied, since a slice would keep the connection's whole receive buffer alive.
         let mut key = Bytes::copy_from_slice(key);
         let mut range_end = Bytes::copy_from_slice(&create.range_end);
         namespace.add_range_prefix(&mut key, &mut range_end);

@@ -71,8 +71,8 @@ impl Piece {
     /// The events of the revisions `from..=to`.
     pub(super) fn part(&self, from: i64, to: i64) -> Option<Part> {
         let first = self.ends.partition_point(|(revision, _)| *revision < from);
-        let behind = self.ends.partition_point(|(revision, _)| *revision <= to);
-        let chosen = self.ends.get(first..behind).filter(|chosen| !chosen.is_empty())?;
+        let after_last = self.ends.partition_point(|(revision, _)| *revision <= to);
+        let chosen = self.ends.get(first..after_last).filter(|chosen| !chosen.is_empty())?;
         let begin = first.checked_sub(1).map_or(0, |before| self.ends[before].1);
         let (last, end) = chosen[chosen.len() - 1];
         let ends = chosen.iter().map(|(_, end)| end - begin).collect();
@@ -80,7 +80,7 @@ impl Piece {
     }
 }
 
-/// An encoded response, with or without events.
+/// Encodes a response, and appends `events`, which are already encoded as its fields.
 pub(super) fn frame(response: &WatchResponse, events: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(response.encoded_len() + events.len());
     // Cannot fail, since the buffer grows.
@@ -99,6 +99,8 @@ impl Part {
             if length + part.encoded.len() > BATCH_BYTES {
                 break;
             }
+            // The first part is copied only when a second one is joined to it. In later iterations
+            // `all.encoded` is empty.
             encoded.extend_from_slice(&std::mem::take(&mut all.encoded));
             encoded.extend_from_slice(&part.encoded);
             all.ends.extend(part.ends.iter().map(|end| length + end));
@@ -119,6 +121,8 @@ impl Part {
         let most = limit.saturating_sub(response(true).encoded_len());
         let mut frames = Vec::new();
         let mut begin = 0;
+        // `pair` has the start and the end of an event. A fragment is closed before the event that would
+        // exceed the limit, so each has at least one event.
         for pair in self.ends.windows(2) {
             if pair[1] - begin >= most {
                 frames.push(frame(&response(true), &self.encoded[begin..pair[0]]));

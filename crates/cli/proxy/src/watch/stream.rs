@@ -55,6 +55,7 @@ pub(crate) fn responses(feeds: Arc<Feeds>, metadata: &MetadataMap, requests: Mes
     };
     stream::unfold(Some(client), |client| async {
         let mut client = client?;
+        // The time between a response and the next poll shows how long the client needed to read it.
         client.lag.polled();
         let response = client.next().await;
         client.lag.responded();
@@ -82,6 +83,7 @@ struct Client {
     /// the client cancels it.
     watchers: BTreeMap<i64, Option<Watcher>>,
     next_id: i64,
+    /// The queue in which the feeds put the IDs of watchers that may have new events.
     mailbox: Arc<Mailbox>,
     /// Watchers that may have new events.
     ready: VecDeque<i64>,
@@ -91,7 +93,10 @@ struct Client {
     newest: i64,
     /// The number of progress requests that have no response yet.
     pending_progress: usize,
+    /// The progress request that is being served, if any.
     round: Option<ProgressRound>,
+    /// Detects that the client reads too slowly. While it is *behind*, events are batched into fewer
+    /// responses.
     lag: Lag,
 }
 
@@ -111,13 +116,17 @@ struct Opening {
 }
 
 struct Watcher {
+    /// The keys, filters and credentials. Watchers of an equal kind can share a feed.
     kind: Arc<Kind>,
     subscription: Subscription,
     /// All events before this revision were sent.
     next: i64,
-    /// No progress is reported before this revision.
+    /// The revision at which the watcher was created, or its start revision if that is later. No progress is
+    /// reported below it.
     floor: i64,
+    /// Whether the client has requested periodic progress notifications.
     wants_notices: bool,
+    /// Whether the client accepts fragments.
     may_split: bool,
     /// The feed's count of progress notifications when this watcher last read it; `None` before its first
     /// read of this feed.
@@ -148,11 +157,13 @@ impl Client {
     /// # Errors
     /// Why the stream ends.
     async fn next(&mut self) -> Result<Bytes, Status> {
+        // `lag` is moved out, so that the closure that counts the waiting responses can borrow `self`.
         let mut lag = std::mem::take(&mut self.lag);
         lag.falls_behind(|| self.waiting());
         self.lag = lag;
         loop {
-            // A new watcher does not wait until a backlog is sent.
+            // A client that is behind always has responses waiting. Its requests are therefore polled here,
+            // so that a new watcher need not wait until the backlog is sent.
             if self.lag.is_behind() && self.outgoing.is_empty() {
                 self.wait().now_or_never().transpose()?;
             }
@@ -160,6 +171,8 @@ impl Client {
                 return Ok(response);
             }
             if self.lag.is_behind() {
+                // A short pause lets events accumulate for the next batch. Their number then shows whether
+                // the client has caught up.
                 Lag::gather().await;
                 let waiting = self.waiting();
                 self.lag.gathered(waiting);
@@ -185,9 +198,9 @@ impl Client {
             return Ok(());
         }
         let Client { mailbox, checking, opening, requests, postponed, .. } = self;
-        let is_free = postponed.is_none() && creating < MAX_CREATING;
-        // The result of an earlier watcher decides whether its id is taken, and whether its feed can be
-        // shared.
+        let may_read_request = postponed.is_none() && creating < MAX_CREATING;
+        // The next watcher waits while an earlier one with the same kind or ID is being opened. Whether the
+        // earlier one succeeds decides whether its feed can be shared, and whether its ID is in use.
         let next = checking.front_mut().filter(|next| {
             let depends = |earlier: &Opening| {
                 earlier.watcher.kind == next.kind
@@ -209,7 +222,7 @@ impl Client {
                 };
                 self.opening.push_back(opening);
             },
-            request = next_request(requests), if is_free => match request {
+            request = next_request(requests), if may_read_request => match request {
                 Some(request) => self.take(request?)?,
                 None => self.requests = None,
             },
@@ -217,6 +230,7 @@ impl Client {
         Ok(())
     }
 
+    /// Decodes a client's request. Begins the creation of a watcher, or handles or postpones another request.
     fn take(&mut self, request: Bytes) -> Result<(), Status> {
         let request: WatchRequest = crate::namespace::decode(request)?;
         match request.request_union {
@@ -225,7 +239,8 @@ impl Client {
                 self.checking.push_back(Checking { check: self.feeds.check(&kind), create, kind });
             }
             Some(request) if self.checking.is_empty() && self.opening.is_empty() => self.handle(request),
-            // etcd ignores unknown requests.
+            // The request waits for the watchers that are being created. An unknown request is `None`, and so
+            // is ignored, as in etcd.
             request => self.postponed = request,
         }
         Ok(())
@@ -388,6 +403,7 @@ impl Client {
             None => i64::MAX,
         };
         let feed = &watcher.subscription.feed;
+        // A watcher that has caught up on a feed of its own moves to the common feed for its keys.
         if feed.has_other_feeds.load(Ordering::Relaxed) && self.feeds.has_better(feed, watcher.next) {
             watcher.resubscribe(&self.feeds, &self.mailbox, id);
         }
@@ -420,7 +436,9 @@ impl Client {
                     self.queue_response(WatchResponse { header, watch_id: id, ..WatchResponse::default() });
                 }
             }
+            // The feed has already dropped the watcher's next events.
             Taken::Gone => watcher.resubscribe(&self.feeds, &self.mailbox, id),
+            // The compaction has ended the feed, but has not removed this watcher's next events.
             Taken::Ended(End::Compacted(revision)) if watcher.next >= revision => {
                 watcher.resubscribe(&self.feeds, &self.mailbox, id);
             }
@@ -453,8 +471,8 @@ impl Client {
             self.pending_progress = 0;
             return;
         }
-        // Request progress even from feeds that have reached the revision, since the cluster's response
-        // advances the next round.
+        // Progress is requested even from feeds that have reached the revision. The cluster's response raises
+        // the proxy's newest known revision, which the next progress round then reports.
         watchers().for_each(|(_, watcher)| watcher.subscription.feed.request_progress(revision));
         self.ready.extend(&behind);
         self.round = Some(ProgressRound { revision, behind, held: Vec::new() });

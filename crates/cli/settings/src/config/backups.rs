@@ -40,8 +40,11 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
     notes.extend(
         to.warnings().iter().map(|warning| Note::new(Level::Warn, warning).text("flag", "--backup-url")),
     );
+    // The fixed interval of incremental backups, and the amount of new entries that triggers one earlier.
     let (increments, increment_bytes) = Plan::INCREMENTS;
     let retention = given.has("backup-retention").then(|| given.text("backup-retention").parse());
+    // If no key file is given, but an ignored setting looks like a misspelling of that flag, the member must
+    // not write unencrypted backups. `Keys::misspelled` makes it write none.
     let mut ignored = notes.iter().filter_map(|note| Some(&note.ignored.as_ref()?.setting));
     let keys = match ignored.find(|setting| key.is_empty() && is_meant_as_key_file(setting)) {
         Some(setting) => Keys::misspelled(setting),

@@ -19,7 +19,7 @@ const MAX_ELECTION_MS: u64 = 50_000;
 ///
 /// # Errors
 /// A flag for a path holds a certificate or a key itself.
-pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
+pub(super) fn no_pem_values(given: &Given) -> Result<(), Invalid> {
     let holds_key = |value: Value| matches!(value, Value::Text(text) if api::secrets::is_pem(&text));
     match FLAGS.iter().find(|flag| holds_key(given.value(flag))) {
         Some(flag) => Err(Invalid::new(

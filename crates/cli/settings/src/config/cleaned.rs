@@ -59,6 +59,7 @@ pub(super) fn arguments(args: &[String], system: &System, notes: &mut Vec<Note>)
     args.iter().enumerate().map(clean).collect()
 }
 
+/// Cleans one value, and calls `warn` for each kind of change.
 fn cleaned(value: &str, trims_blanks: bool, system: &System, mut warn: impl FnMut(Note)) -> String {
     let line = value.trim_end_matches('\r');
     let whole = if trims_blanks { line.trim() } else { line };

@@ -67,6 +67,8 @@ pub fn parse_initial(name: &str, initial_cluster: &str, advertised: &[Url]) -> R
     Ok(members)
 }
 
+/// Checks that `members` has the member `name`, with the URLs `advertised` if those are given, and no URL
+/// twice.
 fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<(), ClusterError> {
     let Some(urls) = members.get(name) else {
         return Err(ClusterError::NotListed(name.to_owned()));
@@ -95,6 +97,7 @@ fn check_advertised(name: &str, advertised: &[Url], urls: &[Url]) -> Result<(), 
     if advertised.len() == urls.len() && (advertised == urls || resolved(advertised) == resolved(urls)) {
         return Ok(());
     }
+    // The URLs in `of` that `from` lacks.
     let absent = |from: &[Url], of: &[Url]| -> Vec<String> {
         of.iter().filter(|url| !from.contains(url)).map(Url::to_string).collect()
     };

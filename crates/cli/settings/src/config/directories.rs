@@ -108,6 +108,7 @@ impl Directories {
         })
     }
 
+    /// Applies `spell` to both paths.
     pub(super) fn map(&self, spell: impl Fn(&Path) -> PathBuf) -> Self {
         Directories { data: spell(&self.data), wal: self.wal.as_deref().map(spell) }
     }
@@ -136,6 +137,7 @@ pub(super) fn resolve(
     system: &System,
 ) -> Result<Places, String> {
     let mounts = image.map(|with_bitnami| (Mounts::read(system.read), with_bitnami));
+    // In a container, a relative path may lie below the working directory of any of the replaced images.
     let locate = |dirs: Directories| match &mounts {
         Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system),
         None => Ok(dirs),
@@ -144,11 +146,14 @@ pub(super) fn resolve(
     let mut misread = Vec::new();
     for (at, literal) in written.iter().chain(&uncleaned).enumerate() {
         let expanded = literal.map(|path| paths::expand(path, home).unwrap_or_else(|_| path.to_owned()));
+        // This release's meaning, with `~` expanded, and etcd's, without. Both remove `..` as Go does.
         let spellings = [expanded.map(without_parents), literal.map(without_parents)];
+        // Early releases replaced bytes that are not UTF-8, and left `..` to the kernel.
         let lossy = expanded.map(|path| path.to_string_lossy().into_owned().into());
         for dirs in [lossy, literal.clone()].into_iter().filter(|dirs| !spellings.contains(dirs)) {
             misread.push((locate(dirs)?, Misreading::Path));
         }
+        // Only the first spelling of this release's own readings may lead to a marked member.
         for (dirs, is_own) in spellings.into_iter().zip([at < written.len(), false]) {
             let dirs = locate(dirs)?;
             if !meanings.contains(&dirs) && (is_own || !system.contents(&dirs).is_marked) {
@@ -157,6 +162,8 @@ pub(super) fn resolve(
         }
     }
     let found = find_member(&meanings, system)?;
+    // A new member must not be created in a directory named `~`. `expand` fails for such a path if `HOME` is
+    // not set.
     for path in std::iter::once(&written[0].data).chain(&written[0].wal) {
         if found.is_none() && !(system.exists)(path) {
             paths::expand(path, home)?;
@@ -174,6 +181,7 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     let mut found = Vec::from_iter(occupied(places, system).into_iter().map(|at| (at, places[at].files())));
     found.sort_by_key(|(_, dir)| !dir.has_wal());
     let Some((at, first)) = found.first() else { return Ok(None) };
+    // Two paths may lead to the same directory, so compare the device and the inode.
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     let both = |what: &str, one: &Path, other: &Path| {
         let one = shown(one);
@@ -216,6 +224,7 @@ fn without_parents(path: &Path) -> PathBuf {
     if clean == path { path.to_owned() } else { Path::new(".").join(clean) }
 }
 
+/// The absolute form of a path, for a message.
 pub(super) fn shown(path: &Path) -> String {
     absolute(path).as_deref().unwrap_or(path).display().to_string()
 }

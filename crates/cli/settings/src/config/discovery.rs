@@ -31,15 +31,17 @@ impl Discovery {
             ));
         }
         // The default of `--initial-cluster` in a file counts as not given.
-        let named = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
-        let named =
-            named && (source == Source::CommandLine || given.text("initial-cluster") != default_cluster());
+        let names_members = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
+        let names_members = names_members
+            && (source == Source::CommandLine || given.text("initial-cluster") != default_cluster());
         let srv = given.text("discovery-srv");
         let mut endpoints = given.words("discovery-endpoints");
+        // As in etcd, an empty value on the command line is one empty endpoint, which is refused below.
         if endpoints.is_empty() && source == Source::CommandLine && given.has("discovery-endpoints") {
             endpoints.push(String::new());
         }
-        if [named, !srv.is_empty(), !endpoints.is_empty()].iter().filter(|place| **place).count() > 1 {
+        if [names_members, !srv.is_empty(), !endpoints.is_empty()].iter().filter(|place| **place).count() > 1
+        {
             return Err(Invalid::new(
                 ["discovery-srv", "discovery-endpoints"],
                 "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
@@ -66,8 +68,8 @@ impl Discovery {
     /// True if `--initial-cluster` keeps its default. As in etcd, `--discovery-srv-name` without
     /// `--discovery-srv` clears it on the command line.
     pub(crate) fn keeps_default_cluster(&self, given: &Given, source: Source) -> bool {
-        let is_open = source == Source::CommandLine && !given.has("initial-cluster");
-        let suffix_alone = is_open && !self.srv_name.is_empty();
+        let is_cluster_unset = source == Source::CommandLine && !given.has("initial-cluster");
+        let suffix_alone = is_cluster_unset && !self.srv_name.is_empty();
         self.srv.is_empty() && self.service.endpoints.is_empty() && !suffix_alone
     }
 }

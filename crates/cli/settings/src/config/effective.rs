@@ -68,6 +68,7 @@ pub(super) fn effective_values(
         effective.put("listen-peer-urls", Value::Urls(Url::parse_list(&url).map_err(Invalid::of("join"))?));
     }
     let listened = given.urls("listen-peer-urls");
+    // A replica that listens only at specific addresses and ports advertises those by default.
     let is_named =
         |url: &Url| url.is_fixed() && url.socket_addr().is_some_and(|address| !address.ip().is_unspecified());
     if is_replica && !given.has("initial-advertise-peer-urls") && listened.iter().all(is_named) {
@@ -83,6 +84,7 @@ pub(super) fn effective_values(
         "quota-backend-bytes",
         Value::Number(match given.number("quota-backend-bytes") {
             0 => DEFAULT_QUOTA,
+            // All negative values disable the quota.
             bytes => bytes.max(-1),
         }),
     );
@@ -137,6 +139,7 @@ fn warn_large_requests(given: &Given, notes: &mut Vec<Note>) {
     }
 }
 
+/// Sets `--data-dir` to `NAME.etcd` if it is missing or empty.
 fn data_dir(effective: &mut Given, notes: &mut Vec<Note>) {
     if effective.has("data-dir") && !effective.text("data-dir").is_empty() {
         return;
@@ -157,6 +160,7 @@ fn keepalive(effective: &mut Given) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Fails unless the duration in the flag `name` is positive.
 fn never_zero(given: &Given, name: &'static str) -> Result<(), Invalid> {
     let interval =
         given.duration(name).map_err(|invalid| Invalid::new([name], invalid.message.replace(">=0", ">0")))?;
@@ -176,14 +180,14 @@ fn addresses(
     notes: &mut Vec<Note>,
 ) -> Result<(), Invalid> {
     // Returns the port and the scheme if the member listens at 0.0.0.0 and advertises the default URL.
-    let everywhere = |listen: &str, advertise: &str, default: &str| {
+    let wildcard_listener = |listen: &str, advertise: &str, default: &str| {
         let advertised = effective.urls(advertise);
         let is_default = advertised.len() == 1 && advertised[0].as_str() == default;
         let first = effective.urls(listen).into_iter().next();
         first.filter(|url| is_default && url.host == "0.0.0.0").map(|url| (url.port, url.scheme))
     };
-    let peer = everywhere("listen-peer-urls", "initial-advertise-peer-urls", DEFAULT_PEER_URL);
-    let client = everywhere("listen-client-urls", "advertise-client-urls", DEFAULT_CLIENT_URL);
+    let peer = wildcard_listener("listen-peer-urls", "initial-advertise-peer-urls", DEFAULT_PEER_URL);
+    let client = wildcard_listener("listen-client-urls", "advertise-client-urls", DEFAULT_CLIENT_URL);
     let members: Vec<&str> = join.addresses.iter().map(|url| url.host.as_str()).collect();
     let host = if peer.is_some() || client.is_some() { (system.default_host)(&members) } else { None };
     if let Some(host) = host {
@@ -230,6 +234,7 @@ fn addresses(
                  when the network is up, or set --initial-advertise-peer-urls",
             ));
         }
+        // Advertise the host of the peer URL to clients too.
         if let Some((port, scheme)) = client.filter(|_| !effective.has("advertise-client-urls"))
             && let Some(own) = effective.urls("initial-advertise-peer-urls").first()
             && let Some((host, _)) =

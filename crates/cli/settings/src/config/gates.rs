@@ -7,8 +7,8 @@ use server::Feature;
 
 use crate::flags::number;
 
-/// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for
-/// `CompactHashCheck`, which costs next to nothing here.
+/// The gates with their stages of maturity, such as alpha or beta, and their defaults. The defaults are those
+/// of etcd 3.7.5, except for `CompactHashCheck`, which costs next to nothing here.
 const GATES: [(&str, &str, bool); 15] = [
     ("AllAlpha", ALPHA, false),
     ("AllBeta", BETA, false),
@@ -96,6 +96,8 @@ pub(crate) fn list(text: &str) -> Vec<Feature> {
     GATES.iter().filter(|row| [ALPHA, BETA].contains(&row.1)).map(feature).collect()
 }
 
+/// Whether a gate is on: by its own value in `switched`, or else by that of its stage, or else by its
+/// default.
 fn state(switched: &[(&str, bool)], (name, stage, default): (&str, &str, bool)) -> bool {
     let switch = |name: &str| switched.iter().find(|(other, _)| *other == name).map(|(_, on)| *on);
     let of_stage = match stage {

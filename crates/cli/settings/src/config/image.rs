@@ -86,6 +86,7 @@ impl<'a> Container<'a> {
                     .to_owned(),
             );
         }
+        // The facts from which the server decides whether and when it sets root's password.
         let setup = PasswordSetup {
             is_required: false,
             has_port: source == Source::File || given.has("listen-client-urls"),
@@ -104,6 +105,8 @@ impl<'a> Container<'a> {
                  image",
             ));
         }
+        // Like Bitnami's script, open the client port to the network if the operator allows access without a
+        // password, or if the password will protect that port.
         let supplies_urls =
             setup.allows_no_password || password.is_some() && (setup.has_port || setup.opens_port());
         if source != Source::File && supplies_urls {
@@ -143,6 +146,7 @@ impl<'a> Container<'a> {
         ))
     }
 
+    /// Reads root's password from the file in `ETCD_ROOT_PASSWORD_FILE`, or else from `ETCD_ROOT_PASSWORD`.
     fn password(&self, setup: PasswordSetup) -> Result<Option<RootPassword>, String> {
         let password = match self.variable(PASSWORD_FILE) {
             Some(path) => {
@@ -154,6 +158,7 @@ impl<'a> Container<'a> {
             None => self.env.iter().find(|(name, _)| name == PASSWORD).map(|(_, value)| value.clone()),
         };
         let line = password.as_deref().map(|text| text.trim_end_matches(['\r', '\n']));
+        // An empty password counts as none only if `ALLOW_NONE_AUTHENTICATION` permits that.
         let wanted = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
         wanted
             .map(|text| RootPassword::new(text, setup))
@@ -161,6 +166,7 @@ impl<'a> Container<'a> {
             .map_err(|why| format!("{PASSWORD}: {why}"))
     }
 
+    /// The value of an environment variable, unless it is empty.
     fn variable(&self, wanted: &str) -> Option<&str> {
         self.env
             .iter()

@@ -53,6 +53,7 @@ pub(super) fn of(effective: &Given, auto_compaction: AutoCompaction) -> FlagValu
             name: flag.name.to_owned(),
             default_value,
             comparison: comparison(flag.name).into(),
+            // `cairn settings` fills in `processes` and `differs` when it merges the lists of all members.
             values: vec![SettingValue { value, processes: Vec::new() }],
             differs: false,
         }

@@ -46,6 +46,7 @@ impl Join {
                 )),
             };
         }
+        // The default of `--initial-cluster` in a file counts as not given, since sample files contain it.
         let is_default = source == Source::File && given.text("initial-cluster") == default_cluster();
         let others = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
         let is_set = |name: &&str| given.has(name) && !(is_default && *name == "initial-cluster");

@@ -108,6 +108,7 @@ pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
 }
 
 fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
+    // The command line for the log. Its warnings are dropped here, since `Reading` produces them again.
     let args = &cleaned::arguments(&line.words, system, &mut Vec::new());
     let mut notes = Vec::new();
     let configured = Reading::checked(line, env, system, &mut notes).and_then(|mut reading| {
@@ -141,6 +142,8 @@ pub fn refusal_notes(message: &str) -> Vec<Note> {
     titles.map(|title| Note::new(Level::Warn, title).text("error", message)).collect()
 }
 
+/// Builds the configuration from the values that were read. Also returns the line that etcd logs at the
+/// start.
 fn configure(
     reading: &mut Reading,
     raw_env: &[(String, String)],
@@ -150,12 +153,15 @@ fn configure(
     let Reading { given, source, env, container, directories, advice, .. } = reading;
     let found = system.contents(directories);
     paths::resolve(given, home(env), system, notes)?;
-    let supplied =
+    // In a container, add the settings that the replaced image would have supplied, and get its root
+    // password.
+    let image_password =
         container.as_ref().map(|image| image.complete(given, *source, (&directories.data, found), notes));
-    let root_password = supplied.transpose().map_err(|message| Invalid::new([], message))?.flatten();
+    let root_password = image_password.transpose().map_err(|message| Invalid::new([], message))?.flatten();
     let (mut config, starting) = Config::new(given, *source, system, notes)?;
     // The directories are set from the paths and not from the flags' text, since they need not be UTF-8.
     (config.member.data_dir, config.member.wal_dir) = (directories.data.clone(), directories.wal.clone());
+    // `advice` is the warning that the member's data are in another place than its settings name.
     notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
     config.member.directory_warning = advice.take();
     config.member.root_password = required_password(raw_env)?.or(root_password);
@@ -172,6 +178,7 @@ fn configure(
     }
     notes.extend(given.names().filter_map(deprecation).map(|message| Note::new(Level::Warn, message)));
     notes.extend(without_effect(given));
+    // A warning if a program that manages etcd appears to supervise this data directory.
     let supervised = server::supervisor_warning(&config.member.data_dir);
     notes.extend(
         supervised

@@ -36,15 +36,19 @@ pub(super) fn check(
     mut misread: Vec<(Directories, Misreading)>,
     system: &System,
 ) -> Result<(), String> {
+    // A place is no result of a misreading if the settings name it, or if a first start or a restore has
+    // created its member there on purpose.
     misread.retain(|(place, _)| {
         let found = system.contents(place);
         Some(place) != named && !found.is_marked && !found.is_named_by_restore
     });
+    // Check the place with the strongest evidence of a member first.
     misread.sort_by_key(|(place, _)| Reverse((system.contents(place).presence(), place.files().has_wal())));
     for (place, how) in &misread {
         let places = Vec::from_iter(named.into_iter().chain([place]).cloned());
         let fact = match find_member(&places, system) {
             Err(both) => both,
+            // The member is in the misread place, which is the last one in the list.
             Ok(Some(at)) if at == places.len() - 1 => format!(
                 "these settings do not open the member that has its data in {} and its WAL in {}",
                 shown(&place.data),

@@ -77,6 +77,8 @@ impl<'a> Reading<'a> {
             Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => (None, Vec::new()),
             Err(Refusal::Stop(_) | Refusal::Flags(_)) => return reading,
         };
+        // Releases up to 0.5.0 dropped a first argument that ends like a program's name. Read the line as
+        // they did, to find the places that they would have used.
         if let Some(Ok(earlier)) = line.misread().map(|line| Self::of(&line, env, system, &mut Vec::new())) {
             let how = Misreading::FirstArgument {
                 name: line.words[1].split('=').next().unwrap_or_default().to_owned(),
@@ -106,9 +108,12 @@ impl<'a> Reading<'a> {
         let clean = |system: &System, notes: &mut Vec<Note>| {
             (cleaned::arguments(&line.words, system, notes), cleaned::environment(&env, system, notes))
         };
+        // The cleaned arguments and the cleaned environment.
         let current = clean(system, notes);
         let (mut given, source, file) = from_sources(&current.0, &current.1, system, notes)?;
         let mut all = vec![Directories::given(&given)];
+        // The directories under another version of the arguments and the environment, if that version differs
+        // and is valid.
         let read = |other: (Vec<String>, Vec<(String, String)>)| {
             let sources =
                 (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
@@ -135,6 +140,7 @@ impl<'a> Reading<'a> {
     }
 }
 
+/// The value of `HOME`.
 pub(super) fn home(env: &[(String, String)]) -> Option<&str> {
     env.iter().find(|(name, _)| name == "HOME").map(|(_, home)| home.as_str())
 }
@@ -165,6 +171,7 @@ fn from_sources(
             .unwrap_or_default();
     }
     let source = if file.is_empty() {
+        // Drop the variables of start scripts that have the name of one of Cairn's flags only by coincidence.
         let env = strays::without_variables(&flag_variables(env, notes), &given, notes);
         parse::environment(&mut given, &env, notes).map_err(|error| match error {
             parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),

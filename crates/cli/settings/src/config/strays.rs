@@ -52,7 +52,8 @@ fn warning(name: &str, reason: &'static str) -> Note {
 /// Why a flag can have no effect. `setting` returns the values of the flags that are set.
 fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'static str> {
     let is_set = |flag: &str| setting(flag).is_some();
-    // A complete list of initial members is meant for Cairn, and ignoring it could create a second cluster.
+    // A `join` with several hosts, or with a cluster size of 1, names all initial members. Such a value is
+    // meant for Cairn, and ignoring it could create a second cluster.
     let is_list = setting("join").is_some_and(|join| join.contains(','));
     let is_complete = is_list || setting("cluster-size").is_some_and(|size| size == "1");
     let has_members = ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().any(is_set);

@@ -145,6 +145,8 @@ impl Reader<'_> {
     /// warns and stops reading. Otherwise it returns the error.
     fn unparsed<T>(&mut self, text: &str, first: &Node, fault: Fault) -> Result<Option<T>, Fault> {
         let is_end = |line: &str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
+        // The numbered lines from the marker that ends the first document on. `fault.0` is the line of the
+        // error.
         let mut rest = (1..).zip(text.lines()).skip_while(|(at, line)| *at <= first.line || !is_end(line));
         let Some((end, _)) = rest.next().filter(|(end, _)| *end <= fault.0) else { return Err(fault) };
         // Settings for TLS must not be ignored.
@@ -166,9 +168,11 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Reads one key, whose dotted path is `path`.
     fn entry(&mut self, path: &str, entry: &Entry) -> Result<(), Fault> {
         let wrong = |message: String| (entry.line, format!("{path}: {message}"));
         let is_secure = SECURE.iter().any(|section| path.starts_with(section));
+        // The same key had another value on the earlier line `first`.
         if let Some(first) = entry.replaced {
             if is_secure {
                 return Err(wrong(format!(
@@ -201,6 +205,7 @@ impl Reader<'_> {
 
     fn set(&mut self, flag: &'static Flag, path: &str, entry: &Entry) -> Result<(), String> {
         let Some(value) = value::read(flag, &entry.value)? else { return Ok(()) };
+        // A bare number for a duration counts nanoseconds, and this one is below a millisecond.
         if value::is_tiny(flag, &entry.value) {
             let message = "a duration without a unit is read as nanoseconds; add a unit, as in 30s";
             self.notes.push(Note::new(Level::Warn, message).text("key", path).with("line", entry.line));
@@ -220,6 +225,7 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Warns of a key in [`WITHOUT_EFFECT`], unless its value is empty.
     fn without_effect(&mut self, path: &str, entry: &Entry) {
         if entry.value.data != Data::Scalar(String::new()) {
             let message = "this key has no effect since etcd 3.4; use trusted-ca-file instead";
@@ -297,6 +303,7 @@ fn misplaced(path: &str) -> Option<&'static str> {
 fn hint(path: &str) -> String {
     let (section, key) = path.rsplit_once('.').unwrap_or(("", path));
     let known: Vec<&str> = match section {
+        // The first four sections are those at the top level.
         "" => flags::FLAGS.iter().map(|flag| flag.name).chain(SECTIONS.into_iter().take(4)).collect(),
         CLIENT | PEER => CERTIFICATES.iter().map(|(known, _, _)| *known).collect(),
         _ => {

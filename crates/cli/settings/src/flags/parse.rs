@@ -56,12 +56,14 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
             return Ok(Parsed::Help);
         }
         let name = if matches!(arg.as_str(), "-v" | "-V") { "version" } else { name };
+        // These are flags of etcd's first versions, which etcd accepts and ignores.
         if IGNORED.contains(&name) {
             let hint = if name == "config" { "; did you mean --config-file?" } else { "" };
             notes.push(Note::new(Level::Warn, &format!("--{name} has no effect, as in etcd{hint}")));
             continue;
         }
         let flag = find(name).filter(|flag| !flag.is_gone());
+        // A retired flag is one of etcd 3.4 to 3.6 that 3.7 has renamed or removed.
         let retired = if flag.is_some() { None } else { Retired::find(name) };
         let Some(kind) = flag.map(|flag| flag.kind).or(retired.map(Retired::kind)) else {
             return Err(unknown(name));
@@ -130,11 +132,12 @@ pub(crate) fn environment(
 ) -> Result<(), EnvError> {
     let mut by_name: Vec<&'static Flag> = FLAGS.iter().filter(|flag| !flag.is_gone()).collect();
     by_name.sort_by_key(|flag| flag.name);
-    let (from_command_line, open): (Vec<&Flag>, Vec<&Flag>) =
+    let (from_command_line, unset_flags): (Vec<&Flag>, Vec<&Flag>) =
         by_name.into_iter().partition(|flag| given.has(flag.name));
+    // The last invalid value. As in etcd, it is reported only after all variables were processed.
     let mut wrong = None;
     let mut used = Vec::new();
-    for flag in open {
+    for flag in unset_flags {
         let variable = flag.variable();
         let Some((_, value)) = env.iter().find(|(name, value)| *name == variable && !value.is_empty()) else {
             continue;
@@ -159,7 +162,9 @@ pub(crate) fn environment(
         used.push(variable);
     }
     for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
-        let Some(retired) = old(name).filter(|retired| !retired.requests_removed_feature(value)) else {
+        let Some(retired) =
+            retired_by_variable(name).filter(|retired| !retired.requests_removed_feature(value))
+        else {
             continue;
         };
         // The current name takes precedence.
@@ -190,7 +195,7 @@ pub(crate) fn unrecognized(variable: &str) -> Note {
 }
 
 /// The replacement of a removed flag, by its variable.
-fn old(variable: &str) -> Option<Retired> {
+fn retired_by_variable(variable: &str) -> Option<Retired> {
     Retired::find(&variable.strip_prefix("ETCD_")?.to_ascii_lowercase().replace('_', "-"))
 }
 

@@ -18,6 +18,7 @@ pub(crate) enum Retired {
     Gone(Kind, Option<&'static str>),
 }
 
+/// The removed flags that have become feature gates, each with its gate.
 const GATES: [(&str, &str); 6] = [
     ("experimental-compact-hash-check-enabled", "CompactHashCheck"),
     ("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
@@ -27,6 +28,7 @@ const GATES: [(&str, &str); 6] = [
     ("experimental-txn-mode-write-with-shared-buffer", "TxnModeWriteWithSharedBuffer"),
 ];
 
+/// The flags that were removed without a replacement, with the fields of [`Retired::Gone`].
 const GONE: [(&str, Kind, Option<&str>); 10] = [
     ("enable-v2", Kind::Bool, Some("false")),
     ("experimental-enable-v2v3", Kind::Text, Some("")),

@@ -33,6 +33,7 @@ impl Rules {
     pub(super) fn new(outputs: &[String], json: &str) -> Result<Rules, String> {
         let is_file = |output: &&String| !matches!(output.as_str(), "default" | "stderr" | "stdout");
         let files = outputs.iter().filter(is_file).count();
+        // As in etcd, several outputs without any file are accepted.
         if files > 1 || (files == 0 && outputs.len() == 1) {
             return Err(ONE_FILE.to_owned());
         }

@@ -46,8 +46,8 @@ state_files! {
     hints: RevisionTimes, ReplicaCurrentAt
 }
 
-/// Introduces the checksum in files that store it as the last field of their JSON object, because 0.7.0
-/// cannot read a second line there.
+/// The text that precedes the checksum in files that store it as the last field of their JSON object. Those
+/// files have no separate checksum line, because release 0.7.0 could not read one.
 const CHECKSUM_FIELD: &str = ",\"checksum\":";
 
 impl StateFile {
@@ -125,7 +125,8 @@ pub struct Unreadable {
 }
 
 impl Unreadable {
-    /// True if the file may be intact, and no value can stand in for its contents.
+    /// True if the file could not be read although it may be intact, and it records a role, an identity or a
+    /// running repair, for which no default is safe.
     pub(crate) fn is_inaccessible(&self) -> bool {
         use StateFile::{DirectoryIds, LogId, Origin, RepairInProgress, Replica};
         !self.is_damaged && matches!(self.file, Replica | Origin | LogId | DirectoryIds | RepairInProgress)
@@ -395,8 +396,8 @@ impl DataDir {
         })
     }
 
-    /// Writes a small file among the snapshots atomically and durably. A crash may leave one that ends in
-    /// `.new`.
+    /// Writes a small file to `member/snap`, atomically and durably. A crash may leave a temporary file that
+    /// ends in `.new`.
     pub fn write_beside_snapshots(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         self.replace_file(&self.snapshots().join(name), bytes, true)
     }

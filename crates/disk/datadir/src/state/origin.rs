@@ -33,8 +33,8 @@ pub struct Failover {
     pub predecessor: u64,
     /// When the promotion began, in milliseconds since 1970. Release 0.8.0 cannot read an origin without it.
     pub at: u64,
-    /// The new incarnation. Release 0.7.0 stores none. It did not ask the operator for the purpose of a
-    /// promotion, which may therefore have been a drill.
+    /// The new incarnation. `None` after a promotion by release 0.7.0, which did not ask the operator whether
+    /// the promotion was a real failover or only a test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<u64>,
 }

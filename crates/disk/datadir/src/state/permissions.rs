@@ -135,9 +135,11 @@ impl MemberState {
     fn conditions(&self) -> Vec<Denied> {
         let MemberState { role, identity: _, distrust, operations, peers: _, deployment: _, unreadable } =
             self;
-        // A removed member is refused by its own database.
+        // `removed` is no condition here, since the database records the removal and already prevents a
+        // start.
         let Distrust { has_lost_entries, outdated, differs_from_majority, removed: _ } = distrust;
-        // A start finishes each of these before it does anything else.
+        // Unfinished operations forbid nothing, since a start finishes each of them before it does anything
+        // else.
         let Operations { running_repair: _, idle_repair: _, raise: _, forced_at: _, held_restore: _ } =
             operations;
         let held = |condition, file, detail: &str| Denied { condition, file, detail: detail.to_owned() };

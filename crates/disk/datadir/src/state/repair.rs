@@ -21,7 +21,7 @@ pub struct RepairRecord {
     pub voters: usize,
     /// Whether the member is a learner. Earlier releases do not write it.
     pub is_learner: bool,
-    /// True if a repair needs a peer's credential, and the member has none.
+    /// True if the cluster accepts repair requests only with a peer's credential, and this member has none.
     pub closed: bool,
     /// The last repair.
     pub last: Option<LastRepair>,

@@ -52,7 +52,8 @@ impl ReplicaRecord {
     }
 }
 
-/// The stages of a replica, in their order. A start continues `Fetched` and `Promoting` to the next one.
+/// The stages of a replica, in their order. `Fetched` and `Promoting` are unfinished: a start that finds one
+/// of them advances to the next stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaStage {
     /// The database has the state, and the WAL must be replaced.
@@ -121,7 +122,8 @@ pub struct LearnedPeers {
     /// that source is down.
     #[serde(rename = "siblings", skip_serializing_if = "BTreeMap::is_empty")]
     pub other_replicas: BTreeMap<String, Vec<String>>,
-    /// Set once the replica knows that its sources have abandoned its history. The text explains how.
+    /// Set once the replica knows that its sources no longer continue the history that it has copied. The
+    /// text gives the reason to the operator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub abandoned: Option<String>,
 }
@@ -159,7 +161,8 @@ impl LearnedPeers {
         !self.is_former_member(url) && (self.is_former_member(used) || named.iter().any(|one| one == url))
     }
 
-    /// Records whether the source `url` is a member now.
+    /// Records whether the source `url` is a member now. Roles are kept only for the sources in `named`,
+    /// which is `--replica-of`.
     pub fn record_role(&mut self, named: &[String], url: &str, is_member: bool) {
         self.roles.retain(|url, _| named.contains(url));
         let role = match (self.roles.get(url), is_member) {

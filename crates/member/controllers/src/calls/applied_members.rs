@@ -1,6 +1,7 @@
 //! The request for a member's applied configuration. A member that applies an
 //! [undecided](apply::UndecidedConfChanges) addition of a learner uses it to learn the outcome, if no etcd
-//! member is left to query.
+//! member is left to query. An addition is undecided if etcd may have rejected it, when applying the entry,
+//! because of its limit of learners.
 //!
 //! The response waits for no read round, since all members may be querying each other about the same entry.
 
@@ -46,8 +47,8 @@ pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&members).to_vec())
 }
 
-/// The role that the member at `url` has for the member `id`. None unless the responder belongs to this
-/// cluster and has applied `entry`.
+/// Queries the member at `url` whether it knows the member `id` as a voter, as a learner, as removed, or not
+/// at all. None unless the responder belongs to this cluster and has applied `entry`.
 pub async fn query(
     network: &impl Transport,
     url: &str,

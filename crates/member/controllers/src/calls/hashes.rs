@@ -1,4 +1,7 @@
-//! The hash of a member's data, in etcd's JSON.
+//! The request for the hash of a member's data, in etcd's JSON.
+//!
+//! A hash is *ambiguous* if the store was compacted and has no keys. Such a hash depends on which old rows
+//! are still on the disk, so two members with equal histories can have different ones.
 
 use std::time::Duration;
 
@@ -95,14 +98,17 @@ fn is_zero(number: &i64) -> bool {
 
 /// Responds with the hash of this member's data at a revision.
 pub(super) async fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> Response<Bytes> {
-    let asked_of = request.headers().get(CLUSTER_ID).filter(|id| !id.is_empty());
-    if asked_of.is_some_and(|id| *id != hex(host.engine().cluster_id())) {
+    // The ID of the cluster that the request is meant for.
+    let expected_cluster = request.headers().get(CLUSTER_ID).filter(|id| !id.is_empty());
+    if expected_cluster.is_some_and(|id| *id != hex(host.engine().cluster_id())) {
         return error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER);
     }
     let Ok(HashRequestJson { revision }) = serde_json::from_slice(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
+    // The hash, and this member's current revision.
     let mut found = hash_at(host, revision).await;
+    // A request without the header comes from etcd, or from an early release.
     if !request.headers().contains_key(AMBIGUOUS)
         && let Ok((hash, _)) = &found
         && let Some(compact_revision) = misleading_compaction(host, revision, hash).await
@@ -166,6 +172,7 @@ pub async fn request(
 /// serving.
 pub fn time_limit(host: &impl CorruptionHost) -> Duration {
     const BYTES_PER_SECOND: u64 = 50_000_000;
+    // `checked` is set once the start no longer waits for the initial corruption check.
     let is_serving = host.phases().checked.is_set();
     let bytes = if is_serving { host.engine().backend().size_in_use() } else { 0 };
     host.settings().request_timeout() + Duration::from_secs(bytes / BYTES_PER_SECOND)
@@ -220,6 +227,7 @@ fn decode(status: StatusCode, body: &[u8]) -> Result<RemoteHash, HashError> {
                 hash: u32::try_from(reply.hash).map_err(|_| unreadable())?,
                 compact_revision: reply.compact_revision,
                 current_revision: reply.header.revision,
+                // etcd does not report ambiguity, so any hash of a compacted store may be ambiguous.
                 is_ambiguous: reply.compact_revision > 0,
             })
         }

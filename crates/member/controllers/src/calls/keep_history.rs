@@ -47,6 +47,8 @@ pub(crate) async fn request_all(host: &impl MembershipHost) -> Vec<Result<u64, C
     join_all(requests).await.into_iter().map(|response| response.map(|response| response.seconds)).collect()
 }
 
+/// Asks the member `other` for its `--keep-history`. The error shows whether it runs etcd or does not
+/// respond.
 pub(crate) async fn request(
     host: &impl MembershipHost,
     other: &apply::Member,
@@ -55,5 +57,6 @@ pub(crate) async fn request(
     let response = serde_json::from_slice::<KeepHistoryResponse>(&body)
         .ok()
         .filter(|response| response.member == other.id);
+    // An invalid response, or one from another member at this address, counts as no response.
     response.ok_or_else(|| CapabilityError::Silent(capabilities::name(other)))
 }

@@ -13,7 +13,7 @@ use super::{CLUSTER_ID, JSON, Signing, Transport, hex};
 use crate::identity::ProcessStatus;
 use crate::joining::ClusterInfo;
 
-/// The time limit of a probe.
+/// The time limit of a *probe*: a request for the member list, which shows what runs at an address.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The headers with the fields of a [`Description`]. Lists are separated by commas, and structures are JSON.
@@ -70,7 +70,8 @@ pub struct Description {
     pub origin: Origin,
     /// The random number by which the process recognizes its own address.
     pub process: Option<u64>,
-    /// The addresses of the machines that its flags name.
+    /// The peer URLs at which the member looks for a second cluster: those of its `--join` or
+    /// `--initial-cluster`.
     pub machines: Option<Vec<String>>,
     /// The member's ID, revision and time in service.
     pub status: Option<ProcessStatus>,
@@ -139,6 +140,7 @@ pub fn of_replica(moved_to: Option<Vec<String>>) -> Response<Bytes> {
     response
 }
 
+/// The peer URLs that a former member has added with [`of_replica`], if any.
 pub(crate) fn moved_to(response: &Response<Bytes>) -> Option<Vec<String>> {
     urls_in(response, MOVED_TO)
 }

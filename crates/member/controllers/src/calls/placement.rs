@@ -24,7 +24,10 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// The backoff state that a leader passes to its successor, so that the leadership does not keep moving.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Appointment {
+    /// The successor's term. The appointment is void in any other.
     pub(crate) term: u64,
+    /// The number of consecutive polls in which another voter must be much faster before the successor
+    /// transfers the leadership.
     pub(crate) patience: Patience,
     /// The number of recent leadership transfers that bad links have caused.
     #[serde(default)]
@@ -35,6 +38,7 @@ pub(super) fn respond(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&report(host)))
 }
 
+/// Asks the voter `other` for its measurements: its sync time, its round trips and the quality of its links.
 pub(crate) async fn request(
     host: &impl MembershipHost,
     other: &apply::Member,
@@ -52,6 +56,8 @@ pub(super) fn respond_appointment(host: &impl MembershipHost, request: &Request<
     reply(StatusCode::OK, TEXT, Bytes::new())
 }
 
+/// Stores an appointment for the current term. Of two appointments the greater one stays, so that an
+/// operator's choice of the leader is not overwritten.
 fn accept(host: &impl MembershipHost, new: &Appointment) {
     if new.term == host.raft().term() {
         let mut appointment = host.leadership().placement.appointment.lock();

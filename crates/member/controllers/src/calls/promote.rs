@@ -70,11 +70,12 @@ pub(crate) async fn request(
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
         request.headers_mut().insert(AUTHORIZATION, token);
     }
-    let is_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
+    // With authentication enabled, a client without a token was identified by its certificate.
+    let has_only_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
     match host.send(url, request, Signing::Signed, limit).await {
         // The leader demands a token, or has failed for a reason that it does not return. A certificate
         // cannot be forwarded, so the client must send the request to the leader directly.
-        Ok(response) if is_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
+        Ok(response) if has_only_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
             Err(Error::NotLeader.into())
         }
         Ok(response) => decode(response.status(), response.body()),

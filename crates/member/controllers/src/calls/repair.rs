@@ -36,10 +36,11 @@ pub(crate) async fn request_condition(transport: &impl Transport, url: &str) -> 
 }
 
 pub(super) async fn respond_repair(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
-    let Some(asked) = apply::from_json(request.body()) else {
+    let Some(repair_request) = apply::from_json(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    match leader::grant(host, asked).await {
+    match leader::grant(host, repair_request).await {
+        // The grant names the successor: the new member that the damaged machine becomes.
         Ok(grant) => reply(StatusCode::OK, JSON, apply::to_json(&grant)),
         Err(RepairError::NotLeader) => {
             error(StatusCode::MISDIRECTED_REQUEST, "this member is not the leader")

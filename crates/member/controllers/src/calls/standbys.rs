@@ -18,6 +18,7 @@ use crate::{IdentityHost, LocalMember};
 
 const STANDBYS: &str = api::access::Route::Standbys.path();
 
+/// The time between two reports of a replica.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
@@ -41,7 +42,8 @@ pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) 
     )
 }
 
-/// Reports a replica to all members, whichever source it follows.
+/// Runs on a replica, and periodically sends its peer URLs to all members, not only to the one that it copies
+/// from.
 pub async fn report(replica: &(impl LocalMember + Transport)) -> Infallible {
     loop {
         let cluster = replica.cluster();
@@ -49,7 +51,7 @@ pub async fn report(replica: &(impl LocalMember + Transport)) -> Infallible {
         let body = apply::to_json(&Report { incarnation: cluster.lineage.incarnation, peer_urls });
         let post = || client::post(STANDBYS, JSON, body.clone());
         let urls = cluster.members.values().flat_map(|member| &member.peer_urls);
-        // The next round repeats those that fail.
+        // Failures are ignored, since the report is sent again after the interval.
         join_all(urls.map(|url| replica.send(url, post(), Signing::Signed, PROBE_TIMEOUT))).await;
         crate::sleep_until_aligned_tick(replica, INTERVAL).await;
     }

@@ -81,6 +81,8 @@ pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> R
 /// Requests the report of the member `id`. `None` if it does not respond, or if another member has the
 /// address by now.
 pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> Option<SumsReport> {
+    // The other member is expected to have the same report as this one. If it has, it responds with 204, and
+    // this member's own report stands in for the response.
     let own = SumsReport::of(host);
     let ids = (host.engine().cluster_id(), id);
     let mut request = client::get(SUMS);
@@ -90,6 +92,7 @@ pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> O
     if response.status() == StatusCode::NO_CONTENT { Some(own) } else { decode(response.body(), ids) }
 }
 
+/// Parses a report. None unless it comes from the expected cluster and member, whose IDs are `ids`.
 fn decode(body: &[u8], ids: (u64, u64)) -> Option<SumsReport> {
     let json: SumsJson = serde_json::from_slice(body).ok()?;
     let marks = |pairs: Vec<(u64, u64)>, is_comparable: bool| {

@@ -41,6 +41,7 @@ pub enum Schedule {
         /// The revisions at the beginning of the turns. Once a period has passed, the first sample is one
         /// period old.
         samples: VecDeque<i64>,
+        /// When the member started.
         started: Duration,
         /// The time of the last compaction.
         last: Option<Duration>,
@@ -74,18 +75,19 @@ impl Schedule {
 
     /// Begins a turn, and samples the revision `current`.
     pub fn sample(&mut self, current: i64) {
-        let rest = self.pause();
+        let turn_length = self.pause();
         if let Self::Periodic { period, samples, .. } = self {
             samples.push_back(current);
-            let most = period.as_nanos() / rest.as_nanos() + 1;
-            if samples.len() as u128 > most {
+            // Enough samples to reach back one period.
+            let max_samples = period.as_nanos() / turn_length.as_nanos() + 1;
+            if samples.len() as u128 > max_samples {
                 samples.pop_front();
             }
         }
     }
 
-    /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` returns
-    /// the revision that was current so long ago, if that is known.
+    /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` takes a
+    /// duration, and returns the revision that was current that long ago, if it is known.
     pub fn due(
         &self,
         now: Duration,
@@ -97,6 +99,7 @@ impl Schedule {
             return None;
         }
         match self {
+            // `done` is the revision of the last compaction.
             Self::Periodic { period, samples, started, last, done } => {
                 if last.is_some_and(|last| now.saturating_sub(last) < (*period).min(HOUR)) {
                     return None;
@@ -139,6 +142,8 @@ pub(crate) async fn run(host: &impl CompactionHost) {
         let recall = |ago| host.revision_ago(ago);
         let Some(revision) = schedule.due(began, leads, current, recall) else { continue };
         tracing::info!(revision, retention = kept, "starting auto {name} compaction");
+        // While history is kept or tenants exist, a compaction only raises a floor, and the data is removed
+        // later. The empty user name selects the floor that all clients share.
         let outcome = match host.cluster().tenancy.raise_floor("", revision) {
             Some(raise) => host.commit(raise, None).await,
             None => host.commit(CompactionRequest { revision, physical: false }, None).await,

@@ -36,10 +36,12 @@ pub struct Compactor {
     began: Option<Duration>,
     /// The rows that this compaction has removed.
     removed: usize,
+    /// The progress of moving the remaining values together, which frees the space between them.
     repacking: Repacking,
     /// Whether this process has finished a compaction. The first one after a start was usually complete
     /// before, and is not reported again.
     has_finished_one: bool,
+    /// The earliest time at which the history may be hashed again.
     next_hash: Duration,
 }
 
@@ -49,11 +51,15 @@ impl Compactor {
         let compaction_began = *self.began.get_or_insert(host.now());
         self.hash_history(host)?;
         let (revision, step) = {
+            // No snapshot may be installed during the step.
             let _exclusive = host.compaction().exclude();
-            // Read before the step, which does not cover a compaction that is requested during it.
+            // The revision is read before the step, because the step does not cover a compaction that is
+            // requested while it runs.
             let began = host.now();
             let revision = host.store().compact_revision();
             let step = host.store().compact_step(host.settings().compaction_batch)?;
+            // The metrics leave out steps without work: those with no compaction pending, and the empty first
+            // one after a start.
             if step.rows > 0 || host.compaction().is_due(revision) && self.has_finished_one {
                 host.measure(Measurement::CompactionStep(host.now() - began, step.rows));
             }
@@ -64,6 +70,8 @@ impl Compactor {
             ProgressState::More if step.rows > 0 => NextStep::AfterThrottle,
             ProgressState::More => NextStep::AfterSleep,
             ProgressState::Done => {
+                // `finish` returns true only the first time for a revision, so each compaction is reported
+                // once.
                 if host.compaction().finish(revision) && (self.has_finished_one || self.removed > 0) {
                     report(host, revision, host.now() - compaction_began, self.removed);
                 }

@@ -33,6 +33,7 @@ const QUOTA_PERCENT: u64 = 70;
 pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) {
     loop {
         sleep_until_aligned_tick(host, TIME_INTERVAL).await;
+        // A fenced cluster refuses these proposals.
         if host.cluster().lineage.fence.is_none() {
             follow_flags(host).await;
             compact_expired(host).await;
@@ -45,6 +46,7 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) 
 pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
     let own = keep_history::own(host);
     let kept = host.cluster().tenancy.keep_history().as_secs();
+    // Any member may lengthen the retention, but only the leader shortens it.
     let is_due = own > kept || own < kept && host.raft().is_leader();
     let decision = if is_due { decide(own, kept, keep_history::request_all(host).await) } else { Ok(kept) };
     let before = std::mem::replace(&mut *host.compaction().obstacle.lock(), decision.clone().err());
@@ -68,6 +70,7 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) 
 /// may have a longer flag.
 fn decide(own: u64, kept: u64, others: Vec<Result<u64, CapabilityError>>) -> Result<u64, CapabilityError> {
     others.into_iter().try_fold(own, |longest, other| match other {
+        // An etcd member has no such flag, so it does not prevent a shorter retention.
         Err(CapabilityError::RunsEtcd(_)) if own < kept => Ok(longest),
         other => Ok(longest.max(other?)),
     })
@@ -85,7 +88,8 @@ async fn compact_expired(host: &impl CompactionHost) {
     }
 }
 
-/// The revision that the leader compacts now, if any. See [`Tenancy::expired`] and
+/// The revision that the leader compacts now, if any. `compacted` is the last compacted revision, and
+/// `has_retention` is true if automatic compaction is on. See [`Tenancy::expired`] and
 /// [`CompactionHost::revision_ago`].
 pub fn due(
     tenancy: &Tenancy,
@@ -109,6 +113,7 @@ pub async fn monitor_space(host: &impl CompactionHost) {
         sleep_until_aligned_tick(host, SPACE_INTERVAL).await;
         let cluster = host.cluster();
         let compacted = host.store().compact_revision();
+        // History is kept only between the compacted revision and the highest floor.
         if cluster.tenancy.highest_floor() <= compacted
             || cluster.lineage.fence.is_some()
             || shortage(host).await.is_none()
@@ -122,6 +127,7 @@ pub async fn monitor_space(host: &impl CompactionHost) {
             continue;
         };
         let reason = format!("{} {shortage}", host.settings().name);
+        // A cut removes the oldest eighth of the history. `note` is the command that records the reason.
         if let Some((note, compaction)) = cluster.tenancy.next_cut(host.store(), &reason)
             && host.commit(note, None).await.is_ok()
             && host.commit(compaction, None).await.is_ok()

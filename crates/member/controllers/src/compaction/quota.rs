@@ -25,11 +25,11 @@ const TENANT_INTERVAL: Duration = Duration::from_secs(10);
 pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
 /// The percentage of the quota below which the alarm is disarmed, once the store has been there for
-/// `ROOM_FOR`.
+/// `ROOM_DURATION`.
 pub const ROOM: u64 = 90;
 /// How long the store must stay below [`ROOM`]. The text of `cairn status` promises "a minute", so change
 /// both together.
-const ROOM_FOR: Duration = Duration::from_secs(60);
+const ROOM_DURATION: Duration = Duration::from_secs(60);
 
 /// Monitors the quota. It runs without a quota too, since the alarm of an earlier start may still be raised.
 pub(crate) async fn monitor(member: &impl CompactionHost) {
@@ -37,6 +37,7 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
     let mut usage = QuotaState::default();
     loop {
         sleep_until_aligned_tick(member, INTERVAL).await;
+        // The host can declare the database full whatever its size, so that the alarm stays.
         let used = if member.counts_as_full() { quota } else { member.engine().backend().size_in_use() };
         let raised = clearable(alarmed_members(member, AlarmType::Nospace), member.id(), &member.cluster());
         match usage.check(member.now(), percent(used, quota), !raised.is_empty()) {
@@ -48,6 +49,7 @@ pub(crate) async fn monitor(member: &impl CompactionHost) {
             ),
             QuotaAction::ClearAlarm if planted::is("nospace-stays") => {}
             QuotaAction::ClearAlarm => {
+                // One alarm is cleared at each check.
                 match set_alarm(member, AlarmType::Nospace, raised[0], AlarmAction::Deactivate).await {
                     Ok(()) => {
                         member.measure(Measurement::NospaceCleared);
@@ -118,22 +120,25 @@ enum QuotaAction {
 /// The results of earlier checks.
 #[derive(Default)]
 struct QuotaState {
-    warned: bool,
+    /// Whether the warning was logged, and the usage has not fallen clearly below [`WARN`] since.
+    has_warned: bool,
     /// The time since which the store has been below [`ROOM`] while the alarm is raised.
     room_since: Option<Duration>,
 }
 
 impl QuotaState {
+    /// Decides what to do at a usage of `percent`. `raised` is true if there is an alarm that this member may
+    /// clear.
     fn check(&mut self, now: Duration, percent: u64, raised: bool) -> QuotaAction {
         if !raised || percent >= ROOM {
             self.room_since = None;
-        } else if now - *self.room_since.get_or_insert(now) >= ROOM_FOR {
+        } else if now - *self.room_since.get_or_insert(now) >= ROOM_DURATION {
             return QuotaAction::ClearAlarm;
         }
         // The warning is repeated only after the store was clearly below the limit: a store that stays near
         // it must not log a line each second.
-        let warn = percent >= WARN && !self.warned;
-        self.warned = percent >= WARN || (self.warned && percent >= WARN - 5);
+        let warn = percent >= WARN && !self.has_warned;
+        self.has_warned = percent >= WARN || (self.has_warned && percent >= WARN - 5);
         if warn { QuotaAction::Warn } else { QuotaAction::Nothing }
     }
 }
@@ -170,10 +175,10 @@ mod tests {
     #[test]
     fn each_time_the_quota_is_exceeded_there_is_one_warning() {
         let mut usage = QuotaState::default();
-        let warned: Vec<u64> = [79, 80, 81, 79, 80, 76, 85, 74, 79, 80, 99]
+        let has_warned: Vec<u64> = [79, 80, 81, 79, 80, 76, 85, 74, 79, 80, 99]
             .into_iter()
             .filter(|percent| usage.check(Duration::ZERO, *percent, false) == QuotaAction::Warn)
             .collect();
-        assert_eq!(warned, [80, 80]);
+        assert_eq!(has_warned, [80, 80]);
     }
 }

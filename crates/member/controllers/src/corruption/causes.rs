@@ -30,6 +30,8 @@ impl Causes {
     /// any member may lead later.
     pub(super) fn follow(&mut self, raised: &Ids, cluster: &Cluster) {
         let removed = cluster.removed.len();
+        // A removal counts as a cause of all raised alarms, since the removed member may have been the one
+        // that differed.
         let has_removed = self.removed.replace(removed).is_some_and(|before| before < removed);
         self.is_seen.retain(|id, _| raised.contains(id));
         for id in raised {
@@ -50,10 +52,12 @@ impl Causes {
     /// members are equal.
     pub(super) fn ended(&self, raised: &Ids, findings: &Findings, cluster: &Cluster) -> Ids {
         let voters = cluster.voters();
+        // The members that differ from a majority, and member 0 if a difference has no majority.
         let damaged = findings.damaged(&voters, &Ids::new());
         // A member without a name has never started, and has no data.
         let started =
             || cluster.members.values().filter(|member| !member.name.is_empty()).map(|member| member.id);
+        // Whether the cause of the alarm for `id` is gone, by the table above.
         let is_gone = |id: u64| match id {
             UNKNOWN_MEMBER if damaged.is_empty() => {
                 started().all(|one| started().all(|other| findings.have_equal_data(one, other)))

@@ -60,13 +60,16 @@ impl ConsistencyStatus {
 
     /// Whether this status permits an action.
     pub fn permits(&self, action: Action) -> bool {
+        // `Condition::allows` is the table of what a member may do in each condition. "Disputed" is its name
+        // for undecided.
         let conditions =
             [(self.is_diverged, Condition::DiffersFromMajority), (self.is_undecided(), Condition::Disputed)];
         conditions.into_iter().all(|(holds, condition)| !holds || condition.allows(action))
     }
 
     /// The status of the member `id` after a comparison. The results for members that could not be compared
-    /// stay as they were.
+    /// stay as they were. `lists_agree` is false if the members have different member lists, in which case a
+    /// majority proves nothing.
     fn after(&self, findings: &Findings, id: u64, voters: &[u64], lists_agree: bool) -> ConsistencyStatus {
         let found = findings.differing_from(id);
         let mut differing = &self.differing | &found;
@@ -84,6 +87,7 @@ impl ConsistencyStatus {
 #[derive(Default)]
 pub(crate) struct Comparisons {
     consistency_status: Mutex<ConsistencyStatus>,
+    /// Notified by [`suspect`], to start a comparison.
     suspected: Notify,
     /// The time that the current comparison has spent hashing.
     hashing: Mutex<Duration>,
@@ -118,8 +122,8 @@ pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
         suspect(host);
     }
     let cluster = host.cluster();
-    let is_told = |id: u64| id != host.id() && named.contains(&id) && host.connected_for(id).is_some();
-    join_all(cluster.members.values().filter(|other| is_told(other.id)).map(|other| async {
+    let must_notify = |id: u64| id != host.id() && named.contains(&id) && host.connected_for(id).is_some();
+    join_all(cluster.members.values().filter(|other| must_notify(other.id)).map(|other| async {
         for url in &other.peer_urls {
             if report_suspicion(host, url, other.id, host.settings().request_timeout()).await.is_some() {
                 break;
@@ -128,15 +132,17 @@ pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     }))
     .await;
     for id in cluster.members.keys().filter(|id| named.contains(id) && **id != host.id()) {
+        // `differing` lists the members for which a new full backup has been requested already. `distrust`
+        // requests one.
         if !host.cluster().backups.differing.contains(id) {
             backups::distrust(host, *id).await;
         }
     }
 }
 
-/// Restores the status "diverged" from the data directory, before clients are served. With
-/// `--force-new-cluster`, a diverged member gets here only so that the operator can inspect a copy of its
-/// data.
+/// Restores the status "diverged" from the data directory, before clients are served. A diverged member can
+/// start with `--force-new-cluster` only to let the operator inspect a copy of its data, and then serves
+/// keys.
 pub(crate) fn resume(host: &impl RepairHost, state: &MemberState) {
     let action = if host.settings().force_new_cluster { Action::Inspect } else { Action::Serve };
     // Planted: verdict-forgotten-at-restart.
@@ -167,6 +173,7 @@ pub(super) async fn monitor(host: &impl RepairHost) {
     }
 }
 
+/// Whether an alarm `CORRUPT` names this member.
 fn is_named(host: &impl LocalMember) -> bool {
     raised(host).contains(&host.id())
 }
@@ -198,6 +205,8 @@ async fn review(host: &impl RepairHost) -> bool {
     let id = host.id();
     // The only voter is its own majority. Its learners compare themselves with it.
     let findings = if host.cluster().voters() == [id] { Findings::default() } else { compare(host).await };
+    // The comparison returns the name of a member with another list, so `Ok(None)` means that all lists
+    // agree.
     let lists_agree = !findings.has_difference() || member_lists::compare(host).await == Ok(None);
     let before = consistency_status(host);
     let voters = host.cluster().voters();
@@ -227,6 +236,7 @@ async fn review(host: &impl RepairHost) -> bool {
     is_majority(equal, &voters) && after.is_confirmed && after.differing.is_empty()
 }
 
+/// Makes a status the current one, and refuses or serves keys accordingly.
 fn adopt(host: &impl RepairHost, consistency_status: ConsistencyStatus) {
     // Planted: outvoted-member-serves.
     let refuses = !consistency_status.permits(Action::Serve) && !planted::is("outvoted-member-serves");
@@ -271,9 +281,10 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     host.sleep(RETRY).await;
     // For the compacted revision, members respond with the hash from before the compaction, or with an error.
     // So the request is then for their current revision, 0.
-    let asked = if own.revision == own.compact_revision { 0 } else { own.revision };
-    let mut responses = request_hashes_of(host, asked, |id| host.connected_for(id).is_some()).await;
-    if asked == 0 {
+    let requested_revision = if own.revision == own.compact_revision { 0 } else { own.revision };
+    let mut responses =
+        request_hashes_of(host, requested_revision, |id| host.connected_for(id).is_some()).await;
+    if requested_revision == 0 {
         // A member that has not applied the compaction yet may have hashed any earlier revision.
         responses.retain(|other| {
             other.response.as_ref().is_ok_and(|hash| hash.compact_revision >= own.compact_revision)
@@ -283,9 +294,12 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     host.linearize().await?;
     let revision = host.store().current_revision();
     let compact_revision = host.store().compact_revision();
-    if asked == 0 && revision != own.revision {
+    // After a write, the others may have hashed another revision than this member.
+    if requested_revision == 0 && revision != own.revision {
         return Ok(Findings::default());
     }
+    // The comparison expects a second hash from after the responses. The keys are not hashed again: only the
+    // revisions are updated.
     let second = HashKv { revision, compact_revision, ..own };
     let own = OwnHashes { first: own, second, current_revision: revision };
     Ok(Findings::of_current_data(host.id(), &own, &responses))

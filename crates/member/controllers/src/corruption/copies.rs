@@ -39,6 +39,7 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
         if !is_disputed && consistency_status(host).permits(Action::SendSnapshot) {
             return true;
         }
+        // `RETRY` is a quarter of a second.
         host.sleep(4 * RETRY).await;
         let error = "members have different data, and the leader's data may be damaged, so the leader \
                      sends no snapshot; see `cairn status`";
@@ -61,6 +62,7 @@ async fn is_undecided(host: &impl RepairHost) -> bool {
     voters.retain(|id| {
         cluster.members.get(id).is_some_and(apply::Member::has_started) && !raised(host).contains(id)
     });
+    // A witness is another connected voter that has data, and that no alarm names.
     let is_witness = |id: u64| id != host.id() && voters.contains(&id) && host.connected_for(id).is_some();
     if !voters.iter().copied().any(is_witness) {
         return false;
@@ -68,6 +70,7 @@ async fn is_undecided(host: &impl RepairHost) -> bool {
     // A store that cannot be read fails the snapshot, too.
     let Ok((hash, _)) = hash_at(host, 0).await else { return false };
     let responses = request_hashes_of(host, hash.revision, is_witness).await;
+    // `of_compaction` compares only the hashes at one revision, which is all that is needed here.
     let findings = Findings::of_compaction(host.id(), &hash, &responses);
     if findings.has_difference() {
         host.repairs().has_found_difference.store(true, Ordering::Relaxed);

@@ -60,10 +60,12 @@ impl Findings {
         for ((one, ours), (other, theirs)) in pairs(reports) {
             let checks = [
                 (
+                    // `marks` are running checksums of the applied changes, by log index.
                     compare_sums(&ours.marks, &theirs.marks),
                     "members have applied entries in different ways, so their data differs",
                 ),
                 (
+                    // `states` are checksums of everything but the keys, by log index.
                     compare_states(&ours.states, &theirs.states),
                     "members differ in their revisions, users, roles, leases or member lists",
                 ),
@@ -139,11 +141,13 @@ impl Findings {
 
     /// Compares hashes at one revision. Two hashes that neither confirm nor contradict each other leave no
     /// finding.
+    /// Equal hashes are recorded as `if_equal`.
     fn of_hashes(own: u64, hash: &HashKv, responses: &[PeerHash], if_equal: Relation) -> Findings {
         let mut all = vec![(own, *hash)];
         all.extend(hashes(responses).map(|(id, response)| (id, response.at(hash.revision))));
-        // An etcd member does not report whether its hash is ambiguous. An equal, unambiguous hash of another
-        // member shows that it is not.
+        // The hash of an empty, compacted store is *ambiguous*: equal histories can give different values, so
+        // it contradicts no other ambiguous hash. An etcd member does not report whether its hash is
+        // ambiguous. An equal, unambiguous hash of another member shows that it is not.
         let unambiguous: Vec<HashKv> =
             all.iter().map(|(_, one)| *one).filter(|one| !one.is_ambiguous).collect();
         for (_, one) in &mut all {
@@ -176,6 +180,7 @@ impl Findings {
         self
     }
 
+    /// Records the relation of two members, unless a later variant is recorded for them already.
     fn note(&mut self, one: u64, other: u64, relation: Relation) {
         let known = self.pairs.entry((one.min(other), one.max(other))).or_insert(relation);
         *known = relation.max(*known);
@@ -233,6 +238,8 @@ impl Findings {
         damaged.retain(|id| {
             let differs =
                 |voter: &&u64| *voter != id && self.relation(**voter, *id) == Some(Relation::Different);
+            // The voters that differ from the member `id`. It is damaged if a majority of all voters is among
+            // them and agrees with one of them.
             let against: Vec<u64> = voters.iter().filter(differs).copied().collect();
             let agreeing = |one: u64| against.iter().filter(|other| self.agree(one, **other)).count();
             against.iter().any(|one| is_majority(agreeing(*one), voters))

@@ -54,6 +54,7 @@ pub(crate) async fn compare(host: &impl RepairHost) -> Result<Option<String>, en
     Ok(other)
 }
 
+/// The name of `other`, if its member list differs from this member's. See [`compare`].
 async fn differs(host: &impl RepairHost, other: &Member) -> Result<Option<String>, engine::Error> {
     let is_different = |cluster_info: &ClusterInfo| {
         cluster_info.cluster_id == host.engine().cluster_id()

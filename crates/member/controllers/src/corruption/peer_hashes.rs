@@ -45,6 +45,7 @@ pub(super) async fn request_hashes_of(
         let mut response = Err(HashError::Failed("no URL".to_owned()));
         for url in &other.peer_urls {
             response = hashes::request(host, url, other.id, host.first_state(), revision).await;
+            // The peer may still have its data from before a restore, so its hash proves nothing.
             if host.is_unconfirmed(other.id) {
                 response = Err(HashError::Failed(
                     "the members may have been restored from different states".to_owned(),
@@ -66,6 +67,7 @@ pub(super) async fn request_hashes_of(
 
 /// The checksum reports by member ID: first that of this member, then those of all members that respond.
 pub(super) async fn request_sums(host: &impl CorruptionHost) -> Vec<(u64, SumsReport)> {
+    // An unconfirmed peer may still have its data from before a restore, and is left out.
     let own = (host.id(), SumsReport::of(host));
     let cluster = host.cluster();
     let others =

@@ -42,12 +42,16 @@ pub trait IdentityHost: RepairHost {
 /// The identity of a running member, which its peer thread and its tasks share.
 pub struct SharedIdentity {
     identity: Mutex<Identity>,
+    /// The member's data directory.
     pub(crate) dir: DataDir,
     /// Notified when a peer has sent a request.
     pub(super) news: Notify,
     /// The member's state as it was on disk at the start.
     pub at_start: MemberState,
+    /// The peers that have sent requests without being in the member list. They can show that this member's
+    /// data is an old image.
     pub(super) unknown_peers: UnknownPeers,
+    /// The replicas that follow this cluster, any of which may be promoted in a failover.
     pub(super) standbys: SharedStandbys,
     /// Set once the data directory records that a peer has run etcd.
     pub(crate) met_etcd: AtomicBool,
@@ -125,6 +129,7 @@ pub(super) async fn update(
 
 /// Admits or refuses the request of the peer at `urls`, and wakes the tasks that act on new evidence.
 pub fn admit(host: &impl IdentityHost, greeting: Greeting<'_>, urls: Vec<String>) -> Result<(), Refusal> {
+    // `has_met` is true if the peer remembers the ID of this member's data directory.
     let (decision, is_unknown, has_met) = with(host, |identity, view| {
         let has_met = super::is_known_by(identity.directories(), greeting.directories);
         (identity.admit(view, greeting), !view.knows(greeting.from), has_met)
@@ -147,7 +152,8 @@ pub(super) enum Conflict {
     Lost(String),
 }
 
-/// Looks once for another cluster. Returns true if there is none.
+/// Looks once for another cluster, on the machines of `--join` and on the standbys. Returns true if there is
+/// none. `limit` is the time limit of each probe.
 async fn is_only_cluster(host: &impl IdentityHost, limit: Duration) -> Result<bool, ControllerFailure> {
     let is_ignored = planted::is("cut-off-region-serves") && host.phases().published.is_set();
     let standbys = async { if is_ignored { None } else { standbys::check(host, limit).await } };
@@ -181,6 +187,8 @@ pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), Controll
         machines::wait_until_recovered(host).await;
     }
     host.shared_identity().recovered.set();
+    // A member that was just restored as a cluster of one waits longer for responses, since the old cluster
+    // may still run.
     let is_new = with(host, |own, view| own.is_newly_restored(view));
     let limit = if is_new { 5 * PROBE_TIMEOUT } else { PROBE_TIMEOUT };
     wait_until_only_cluster(host, limit).await?;
@@ -203,6 +211,8 @@ pub(crate) async fn check_caught_up(host: &impl IdentityHost) -> Result<(), Cont
 pub(crate) async fn run(host: &impl IdentityHost) -> ControllerFailure {
     let other_cluster = async {
         host.phases().identified.wait().await;
+        // Without `--join`, only a promoted standby can become a second cluster later, so the checks wait
+        // until there is a standby.
         if host.settings().join.is_empty() || planted::is("checked-only-at-start") {
             host.shared_identity().standbys.wait_for_any().await;
         }
@@ -216,6 +226,8 @@ pub(crate) async fn run(host: &impl IdentityHost) -> ControllerFailure {
     tokio::select! {
         biased;
         reason = directories::monitor(host) => {
+            // A majority has another history, and may lack this member's data. So no repair may discard that
+            // data.
             repair::keep_only_copy(host);
             ControllerFailure::Untrusted(reason)
         }

@@ -1,6 +1,10 @@
 //! The decision table that admits or refuses a peer, or stops this member.
 //!
-//! The parent module explains origins, directory IDs and unconfirmed peers.
+//! A *directory ID* is a random number that identifies a data directory. Peers remember each other's, and so
+//! notice an emptied disk. After a restore, the other restored members are *unconfirmed* until they have
+//! shown that they have the same origin. An *objection* is a peer's request that this member has refused for
+//! another origin or directory ID. `origin.state` is the digest of the restored state, and None without a
+//! restore.
 
 use backup::Origin;
 use peer::{Greeting, Refusal};
@@ -108,6 +112,7 @@ pub enum Stop {
 pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> IdentityDecision {
     use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, UnknownPeer};
     use IdentityDecision::{Admit, Refuse, Wait};
+    // True if this member was restored as a cluster of one, and has never served.
     let is_new = own.is_newly_restored(view);
     let own = Conditions { own, view };
     match evidence {
@@ -154,6 +159,7 @@ impl Conditions<'_> {
             // A member that was added after the restore has a new ID, and so is not among the unconfirmed. If
             // this member has just joined, it knows no members yet.
             (Some(_), None) if own.origin.state.is_some() && !planted::is("unconfirmed-admitted") => {
+                // `listed` has the members that admitted peers have in their member lists.
                 let is_known =
                     view.cluster.members.is_empty() || view.knows(from) || own.listed.contains_key(&from);
                 is_known && !own.origin.unconfirmed.contains(&from)
@@ -168,13 +174,14 @@ impl Conditions<'_> {
 
     /// Whether the peer's directory, or this member's, was emptied since the two last connected.
     fn sees_changed_directory(&self, peer: Greeting<'_>) -> bool {
-        // An odd ID belongs to a directory that was created empty. A conversion or a forced start draws an
-        // even one.
+        // An odd ID belongs to a directory that was created empty. A conversion from etcd or a forced start
+        // draws an even ID, and is no sign of lost data. 0 means that no ID is remembered.
         let has_changed = |remembered: u64, now: u64| {
             remembered != 0 && remembered != now && now % 2 == 1 && !planted::is("emptied-disk-admitted")
         };
         let ids = &self.own.directories;
         let may_mean_us = !self.is_misaddressed(peer) || planted::is("addressee-ignored");
+        // `present(..).receiver` is the ID that this member remembers for the peer's directory.
         has_changed(super::present(ids, peer.from).receiver, peer.directories.sender)
             || may_mean_us && has_changed(peer.directories.receiver, ids.own)
     }
@@ -201,11 +208,12 @@ impl Conditions<'_> {
     }
 
     /// Whether this member has no leader, and a majority of the voters has recent objections for which
-    /// `counts` is true.
-    fn is_refused_by_majority(&self, counts: impl Fn(&Objection) -> bool) -> bool {
+    /// `is_counted` is true.
+    fn is_refused_by_majority(&self, is_counted: impl Fn(&Objection) -> bool) -> bool {
         let voters = self.view.cluster.voters();
         let objections = self.own.recent_objections(self.view);
-        let against = objections.filter(|(id, objection)| voters.contains(id) && counts(objection)).count();
+        let against =
+            objections.filter(|(id, objection)| voters.contains(id) && is_counted(objection)).count();
         let needed = if planted::is("one-peer-stops-a-member") { 1 } else { majority(voters.len()) };
         !self.view.has_leader && against >= needed
     }
@@ -243,6 +251,8 @@ impl Conditions<'_> {
     fn is_replaced_by(&self, failover: backup::Failover, is_current: bool) -> bool {
         let lineage = &self.view.cluster.lineage;
         let is_forgotten = lineage.fence.is_none() && planted::is("fenced-after-revert");
+        // `failovers` lists the promoted replicas for which a fence was raised already, and perhaps lifted by
+        // the operator.
         let is_new = |successor| !lineage.failovers.contains(&successor) || is_forgotten;
         // After a kill, a member may have yet to apply the entry that has begun its incarnation.
         let is_ours = lineage.incarnation == failover.predecessor

@@ -1,4 +1,7 @@
 //! Keeps the [`DirectoryIds`] of a member in its data directory, and stops a member that a majority refuses.
+//!
+//! A *directory ID* is a random number that identifies a data directory. Each member presents its own in
+//! requests, and remembers those of its peers, so that an emptied or foreign disk is noticed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -31,6 +34,7 @@ pub fn open_directory_ids(
         Some(ids) if !is_forced => return ids,
         stored => stored.unwrap_or_default().peers,
     };
+    // Setting the second bit keeps an even ID from being 0, which means "no ID".
     let own = if is_new { number | 1 } else { (number | 2) & !1 };
     let ids = DirectoryIds { own, peers };
     // A member must be able to start on a full disk. If the write fails, it presents no ID.
@@ -59,6 +63,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
                 // has its data.
                 let origin = origin(host);
                 if origin.state.is_none() || host.store().current_revision() > origin.revision {
+                    // The member may have writes that no other member has, so no repair may discard its data.
                     crate::repair::keep_only_copy(host);
                 }
                 if !host.repairs().may_be_only_copy() {
@@ -72,6 +77,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
         host.sleep(INTERVAL).await;
         remember_etcd(host).await;
         if !has_waiting {
+            // Nothing changes until a peer sends a request.
             host.shared_identity().news.notified().await;
         }
     }
@@ -96,6 +102,7 @@ async fn remember(host: &impl IdentityHost) -> bool {
     // The peer thread takes the identity lock, so the connections are queried before this task holds that
     // lock.
     let presented: Vec<u64> = host.shared_identity().lock().presented.keys().copied().collect();
+    // None for a peer that this member does not dial, and otherwise whether the peer is connected.
     let connection = |id| (id, host.dials(id).then(|| host.connected_for(id).is_some()));
     let connections: BTreeMap<u64, Option<bool>> = presented.into_iter().map(connection).collect();
     let (changed, has_waiting) = with(host, |identity, view| {

@@ -44,6 +44,7 @@ pub(crate) fn describe(host: &impl IdentityHost) -> Description {
     let status = ProcessStatus {
         id: host.id(),
         revision: host.store().current_revision(),
+        // "Recovered" means that the member has applied its own log since its start.
         is_recovered: shared.recovered.is_set(),
         serves_for: shared.serves_since.get().map(|since| host.now().saturating_sub(*since)),
     };
@@ -75,6 +76,7 @@ pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
 /// skips the probes if it has a leader, and at least as many members run as there are addresses.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let addresses = addresses(host);
+    // True once the check at the start has passed, so that the client ports may be open.
     let is_open = host.phases().identified.is_set();
     let cluster = host.cluster();
     let runs = |id: &&u64| **id == host.id() || host.connected_for(**id).is_some();
@@ -133,6 +135,7 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
             IdentityDecision::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
                 return Some(Conflict::Lost(reason()));
             }
+            // `refuse_starts` marks the data directory, so that later starts fail too.
             IdentityDecision::RefuseRestore | IdentityDecision::Stop(_) => {
                 return Some(Conflict::Lost(outdated::refuse_starts(host, &reason())));
             }
@@ -145,6 +148,7 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
 fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
     let is_new = own.origin.state.is_some() && !own.cluster_info.has_served();
+    // `origin.state` is the digest of the restored state, and None for a cluster that was not restored.
     match (&own.origin.state, &theirs.origin.state) {
         (None, _) | (_, None) if host.settings().join.is_empty() => {
             advice_after_running_alone(host, url, theirs)

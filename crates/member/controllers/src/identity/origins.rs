@@ -22,6 +22,7 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
     // The peer thread may have confirmed members since the file was read.
     let mut stored = host.shared_identity().at_start.identity.origin.clone();
+    // A member that was not restored has nothing to confirm.
     if stored.state.is_none() {
         return std::future::pending().await;
     }
@@ -51,6 +52,7 @@ async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
     let theirs = Probed { cluster_info: &response.cluster_info, origin: &response.origin };
     // A hash reads all data, so it is requested only if an equal hash would confirm the peer.
     let learn = |has_same_hash| with(host, |own, view| own.learn(view, id, theirs, has_same_hash));
+    // `learn` returns true if the response confirms the peer. It is first tried as if the hashes differed.
     if !learn(false)
         && evaluate(host, Evidence::Probe { from: id, theirs, has_same_hash: true })
             == IdentityDecision::Admit
@@ -60,8 +62,8 @@ async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
     }
 }
 
-/// Whether a peer has this member's data at the restored revision, as far as compactions leave that
-/// comparable.
+/// Whether a peer has this member's data at the restored revision. If either has compacted that revision, the
+/// data cannot be compared, and counts as equal.
 async fn has_restored_data(host: &impl IdentityHost, id: u64, url: &str) -> bool {
     let revision = origin(host).revision;
     match hashes::request(host, url, id, None, revision).await {

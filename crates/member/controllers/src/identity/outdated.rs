@@ -38,6 +38,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct UnknownPeers {
     peers: Mutex<BTreeMap<u64, Unknown>>,
+    /// Notified when a request of such a peer is recorded.
     news: Notify,
 }
 
@@ -46,6 +47,7 @@ struct Unknown {
     urls: Vec<String>,
     /// Whether the peer remembers the ID of this member's data directory.
     has_met: bool,
+    /// The time of the peer's last request.
     at: Duration,
 }
 
@@ -78,6 +80,8 @@ fn mark(host: &impl IdentityHost, outdated: Outdated) -> String {
     if let Err(error) = dir.update(|state| state.distrust.outdated = Some(outdated.clone())) {
         tracing::warn!(%error, "cannot write the file that marks this data directory as outdated; check the disk");
     }
+    // The refusal of a start explains the mark. It is produced from a state that has only this mark, so the
+    // text is the same even if the write has failed.
     let mut marked = datadir::MemberState::default();
     marked.distrust.outdated = Some(outdated);
     marked.permits(Action::Start).expect_err("an outdated member does not start").explain(dir).to_string()
@@ -94,6 +98,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
         host.sleep(backoff.next_delay()).await;
     };
     let reason = mark(host, Outdated::OldImage);
+    // A repair needs the present members, which this member's own data lacks.
     crate::repair::record_newer_members(host, &cluster_info);
     reason
 }
@@ -116,6 +121,8 @@ async fn find_newer_cluster(host: &impl IdentityHost) -> Option<ClusterInfo> {
     let is_unknown =
         |id: &u64, cluster: &Cluster| !cluster.members.contains_key(id) && !cluster.removed.contains(id);
     peers.retain(|id, peer| host.now().saturating_sub(peer.at) < RECENT && is_unknown(id, &host.cluster()));
+    // After a forced start, unknown peers are expected. Without a leader, no read round can show that they
+    // were never added.
     if peers.is_empty() || host.settings().force_new_cluster || host.raft().leader() == 0 {
         return None;
     }

@@ -52,6 +52,7 @@ pub struct Machine<'a> {
 /// in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// Whether the cluster has any write, or was restored.
     has_data: bool,
     /// The number of voters, if a majority runs and has served for [`SETTLED`], and otherwise 0.
     settled_voters: usize,
@@ -59,21 +60,25 @@ struct Rank {
     used_restore: Option<i64>,
     /// The logarithm of the revision, so that the writes between two probes hardly change it.
     history: Option<u32>,
+    /// Whether one of its processes serves clients.
     serves: bool,
     is_restored: bool,
     voters: usize,
     /// The exact revision, or None while clients can change it.
     revision: Option<i64>,
+    /// The highest process number, which breaks ties.
     process: Option<u64>,
 }
 
 impl Rank {
-    /// The rank of the cluster to which the processes `side` belong. Unless one of the two clusters was
-    /// restored, the longer history counts for more than an earlier start: a member must restart when its
-    /// cluster grows, and a machine that was only tried out may start first.
+    /// The rank of the cluster to which the processes `side` belong. `is_after_restore` is true if either of
+    /// the two clusters was restored. Otherwise, among clusters of one, the longer history counts for more
+    /// than the time in service. The reason is that the machine with the real data is restarted with new
+    /// flags when its cluster grows, so a machine with only trial data may have served for longer.
     fn of(side: &[&Description], has_quorum: bool, is_after_restore: bool) -> Rank {
         let serves_for = side.iter().filter_map(|one| serves_for(one)).max();
         let is_settled = has_quorum && serves_for >= Some(SETTLED);
+        // A process without a status, such as etcd, never stops by itself, and so gets the highest revision.
         let revisions = side.iter().map(|one| one.status.as_ref().map_or(i64::MAX, |it| it.revision));
         let revision = revisions.max();
         let voters = side.iter().map(|one| voters(one)).max().unwrap_or(0);
@@ -129,6 +134,7 @@ impl Machine<'_> {
         serves_for(self.theirs).is_some()
     }
 
+    /// Whether the other process has yet to apply its own log, so that its response may be incomplete.
     pub(super) fn is_recovering(&self) -> bool {
         self.theirs.status.as_ref().is_some_and(|status| !status.is_recovered)
     }
@@ -141,6 +147,7 @@ impl Machine<'_> {
         is_other && self.their_side(view).len() >= needed
     }
 
+    /// Whether the other process's cluster has the higher [`Rank`], so that this member must stop.
     pub(super) fn outranks(&self, view: View<'_>) -> bool {
         let (ours, has_quorum) = self.our_side(view);
         let is_new_restore = self.theirs.origin.state.is_some() && !self.theirs.cluster_info.has_served();
@@ -167,6 +174,7 @@ impl Machine<'_> {
         (ours, has_quorum)
     }
 
+    /// The running processes of the other process's cluster.
     fn their_side(&self, view: View<'_>) -> Vec<&Description> {
         if voters(self.theirs) == 1 {
             return vec![self.theirs];

@@ -22,10 +22,10 @@ use crate::capabilities::{self, CapabilityError};
 use crate::{Latch, Signing};
 
 /// A standby is silent once its report is a second late.
-const SILENT: Duration = crate::calls::standbys::INTERVAL.saturating_add(Duration::from_secs(1));
+const SILENT_AFTER: Duration = crate::calls::standbys::INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// A standby is forgotten after it has been silent for a week while this process has served.
-const FORGET: Duration = Duration::from_secs(7 * 24 * 3_600);
+const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 const MAX_STANDBYS: usize = 256;
 
@@ -52,9 +52,11 @@ impl Standbys {
     /// Forgets the standbys that are gone, and returns those that may have been promoted.
     fn silent(&mut self, now: Duration, serves_since: Option<Duration>) -> Vec<String> {
         let age = |at: Option<Duration>| at.map(|at| now.saturating_sub(at));
-        self.reported.retain(|url, _| age(self.received.get(url).copied().or(serves_since)) < Some(FORGET));
+        self.reported
+            .retain(|url, _| age(self.received.get(url).copied().or(serves_since)) < Some(FORGET_AFTER));
         self.received.retain(|url, _| self.reported.contains_key(url));
-        let is_silent = |url: &&String| age(self.received.get(*url).copied()).is_none_or(|age| age > SILENT);
+        let is_silent =
+            |url: &&String| age(self.received.get(*url).copied()).is_none_or(|age| age > SILENT_AFTER);
         self.reported.keys().filter(is_silent).cloned().collect()
     }
 }
@@ -63,7 +65,9 @@ impl Standbys {
 #[derive(Default)]
 pub(super) struct SharedStandbys {
     state: Mutex<Standbys>,
+    /// Set once any standby is known.
     any: Latch,
+    /// The peer URL of a standby that has replaced this cluster, while the fence is still missing.
     pub(super) replaced_by: Mutex<Option<String>>,
     /// The URLs in the file. Locked during a write.
     stored: tokio::sync::Mutex<Vec<String>>,
@@ -120,6 +124,7 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
             conflict = raise_fence(host, url, &theirs, failover).await.or(conflict);
         }
     }
+    // Clients are refused only while `replaced_by` is set, and `follow_failover` puts that into effect.
     if conflict.is_none() {
         *shared.standbys.replaced_by.lock() = None;
     }
@@ -135,6 +140,8 @@ async fn raise_fence(
     theirs: &Description,
     failover: Failover,
 ) -> Option<Conflict> {
+    // `Admit` means that this failover needs no fence, or has one already. `is_current` is true if this
+    // member has just applied all committed entries.
     let decision = |is_current| evaluate(host, Evidence::Failover { failover, is_current });
     if decision(false) == IdentityDecision::Admit {
         return None;
@@ -151,12 +158,13 @@ async fn raise_fence(
         tty::shell::quoted(url)
     );
     let is_current = host.raft().leader() != 0 && host.linearize().await.is_ok();
-    // The fence number is read before the decision, so that a revert after the decision invalidates the
-    // proposal.
+    // Lifting a fence increments the fence number, and a proposal with an old number has no effect. The
+    // number is read before the decision, so that this proposal cannot undo a later `--revert`.
     let cluster = host.cluster();
     if let IdentityDecision::Stop(_) = decision(is_current) {
         // Only a member that is known to run etcd prevents the fence. A member that does not respond must not
         // keep two clusters writing.
+        // The values are not needed: the request only shows which members run etcd.
         let mut others = keep_history::request_all(host).await.into_iter();
         if let Some(Err(CapabilityError::RunsEtcd(name))) =
             others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_))))
@@ -200,14 +208,14 @@ mod tests {
         let stored = r#"{"reported":{"a":100,"b":100},"had_leader_at":100,"outages":[{"from":1,"to":2}]}"#;
         let stored: datadir::Standbys = serde_json::from_str(stored).expect("the file of release 0.7.0");
         let mut state = Standbys { reported: stored.reported, received: BTreeMap::new() };
-        let start = 5 * FORGET;
+        let start = 5 * FORGET_AFTER;
         assert_eq!(state.silent(start, None), ["a", "b"], "however long the member was down");
         state.note("a".to_owned(), 200, start + SECOND);
         assert_eq!(Vec::from_iter(state.reported.values().copied()), [200, 100]);
-        assert_eq!(state.silent(start + SECOND + SILENT, Some(start)), ["b"]);
-        assert_eq!(state.silent(start + FORGET - SECOND, Some(start)), ["a", "b"]);
-        assert_eq!(state.silent(start + FORGET, Some(start)), ["a"]);
-        assert!(state.silent(start + FORGET + SECOND, Some(start)).is_empty());
+        assert_eq!(state.silent(start + SECOND + SILENT_AFTER, Some(start)), ["b"]);
+        assert_eq!(state.silent(start + FORGET_AFTER - SECOND, Some(start)), ["a", "b"]);
+        assert_eq!(state.silent(start + FORGET_AFTER, Some(start)), ["a"]);
+        assert!(state.silent(start + FORGET_AFTER + SECOND, Some(start)).is_empty());
         assert!(state.reported.is_empty() && state.received.is_empty());
     }
 

@@ -20,7 +20,7 @@
 //! machine has data, and either responds or is missing, and no machine bootstraps while an address does not
 //! respond. So the first start needs all machines, and a quorum is enough from then on.
 //!
-//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines
+//! With `--restore-if-empty`, only the machine at the first address restores the backups, since two machines
 //! could find different states. It then serves alone, and the others join it. If there are no backups, it
 //! bootstraps, and the other initial members do so once they see that.
 //!
@@ -64,6 +64,7 @@ pub enum Probe {
 }
 
 impl Probe {
+    /// Whether the response comes from the machine without data that has this process number.
     pub(crate) fn is_from(&self, process: u64) -> bool {
         matches!(self, Probe::Applicant(applicant) if applicant.process == process)
     }
@@ -129,6 +130,7 @@ pub(crate) fn decide(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Deci
         let ids: Vec<String> = serving.iter().map(|id| format!("{id:x}")).collect();
         return Decision::Wait(format!("--join names members of different clusters: {}", ids.join(", ")));
     }
+    // The first address at which a cluster was found only by guessing the port.
     let mut guess = None;
     for (url, probe) in own.addresses.iter().zip(probes) {
         let decision = match probe {
@@ -222,12 +224,14 @@ fn initial_member_names(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> R
     if let Some(name) = names.iter().find(|name| !seen.insert(name.as_str())) {
         return Err(format!("two machines have the name {name:?}; give each its own with --name"));
     }
+    // `founders` is the number of initial members, whose addresses come first.
     let is_initial_member = probes[..own.founders].iter().any(|probe| probe.is_from(own.process));
     if !is_initial_member {
         return Err("this machine will join once the initial members, which are the first machines in \
                     --join, serve clients"
             .to_owned());
     }
+    // With `--restore-if-empty`, the other machines wait until the first one has become a member.
     let is_its_turn = probes[0].is_from(own.process) || probes[0].member().is_some();
     if own.restore_if_empty && !is_its_turn && !planted::is("bootstrap-beside-restore") {
         return Err(format!(

@@ -6,16 +6,18 @@ use crate::calls::members::{PROBE_TIMEOUT, query};
 use crate::calls::{Signing, Transport};
 use crate::start::StepResult;
 
-/// Decides on `read`, the result of [`backup::own_backups`]. Backups that cannot be read may have data, so
-/// they prevent the bootstrap too. The exception is a machine that starts late, when its cluster already
-/// serves. `peer_urls` are those of the other initial members of `cluster_id`.
+/// Decides whether this machine may bootstrap. `read` is the result of [`backup::own_backups`]: a description
+/// of this cluster's backups, or None if there are none. [`StepResult::NoBackups`] allows the bootstrap.
+/// Backups that cannot be read may have data, so they prevent the bootstrap too. The exception is a machine
+/// that starts late, when its cluster already serves. `peer_urls` are those of the other initial members of
+/// `cluster_id`.
 pub async fn check_backups(
     read: Result<Option<String>, backup::Error>,
     cluster_id: u64,
     peer_urls: &[String],
     network: &impl Transport,
 ) -> StepResult {
-    let obstacle = match read {
+    let blocking_result = match read {
         Ok(None) => return StepResult::NoBackups,
         Ok(Some(found)) => StepResult::OwnBackups(found),
         Err(_) if planted::is("silence-ends-the-wait") => return StepResult::NoBackups,
@@ -29,5 +31,5 @@ pub async fn check_backups(
             && (peer.cluster_info.has_served() || planted::is("any-founder-is-followed"))
             && peer.origin.state.is_none()
     });
-    if is_late && !planted::is("late-founder-waits") { StepResult::NoBackups } else { obstacle }
+    if is_late && !planted::is("late-founder-waits") { StepResult::NoBackups } else { blocking_result }
 }

@@ -67,6 +67,7 @@ pub struct Joins(pub(crate) Mutex<Decisions>);
 #[derive(Debug, Default)]
 pub(crate) struct Decisions {
     last: Option<Admitted>,
+    /// What the leader remembers between repair requests.
     pub(crate) repairs: super::repair::Memory,
 }
 
@@ -98,6 +99,7 @@ pub async fn admit(
     let last = &mut leader.joins().0.lock().await.last;
     leader.linearize().await.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
     let cluster = leader.cluster();
+    // The learner that was added for this very process, if the request is a repetition.
     let added = last.filter(|last| last.process == request.process && request.process != 0);
     let added = added.map(|last| last.id);
     let learners =
@@ -183,6 +185,7 @@ pub(crate) fn expected<'a>(cluster: &'a Cluster, peer_urls: &[String]) -> Option
 #[derive(Clone, Copy, Debug)]
 struct Learners {
     limit: usize,
+    /// `--auto-promote`.
     are_promoted: bool,
 }
 
@@ -206,6 +209,7 @@ fn decide_admission(
     connected_for: impl Fn(u64) -> Option<Duration>,
 ) -> Admission {
     let members = cluster.members.values();
+    // The members that have the machine's name or one of its addresses. Such a member is its `former` self.
     let mut same: Vec<&Member> = members
         .filter(|member| member.name == request.name || urls_overlap(&member.peer_urls, &request.peer_urls))
         .collect();
@@ -244,6 +248,7 @@ fn decide_admission(
     let others = || cluster.members.values().filter(is_other);
     // A learner that is meant to remain one does not count as joining.
     let is_joining = |member: &&Member| member.is_learner && (learners.are_promoted || !member.has_started());
+    // The successor of an unfinished repair counts as joining too, unless this machine replaces it.
     let repaired = cluster.unfinished_repair().map(|(_, repair)| repair.successor);
     let repaired = repaired.filter(|id| former.is_none_or(|former| former.id != *id));
     // Planted: two-join-at-once.
@@ -296,13 +301,13 @@ fn disconnected_advice(
 /// The command that removes a member, in backticks. It has the ID if the command or a shell could misread the
 /// name.
 pub fn removal(cluster: &Cluster, id: u64) -> String {
-    let is_clear = |name: &String| {
+    let is_unambiguous = |name: &String| {
         name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
             && !name.chars().all(|c| c.is_ascii_hexdigit())
             && cluster.members.values().filter(|member| member.name == *name).count() == 1
     };
-    let name = cluster.members.get(&id).map(|member| member.name.clone()).filter(is_clear);
+    let name = cluster.members.get(&id).map(|member| member.name.clone()).filter(is_unambiguous);
     format!("`cairn member remove {}`", name.unwrap_or_else(|| format!("{id:x}")))
 }
 
@@ -341,8 +346,9 @@ fn learner_that_has_caught_up(leader: &impl MembershipHost) -> Option<u64> {
     let status = leader.raft_status();
     let peer = status.peers.iter().find(|peer| peer.id.0 == id)?;
     // `peer.active` is not used, since Raft's quorum check may have reset it just before each of these polls.
-    let is_there = uptime(leader, id).is_some();
-    (is_there && has_caught_up(peer.matched.0, status.stable.0)).then_some(id)
+    let is_connected = uptime(leader, id).is_some();
+    // `stable` is the last index that is on the leader's disk.
+    (is_connected && has_caught_up(peer.matched.0, status.stable.0)).then_some(id)
 }
 
 /// Whether a learner may become a voter. `learner` is its match index, and `leader` is the leader's last

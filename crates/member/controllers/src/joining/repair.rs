@@ -133,6 +133,7 @@ struct Waiting {
 }
 
 impl Memory {
+    /// Forgets everything if the term has changed.
     fn enter(&mut self, term: Term) {
         if self.term != term {
             *self = Memory { term, ..Memory::default() };
@@ -258,6 +259,7 @@ enum Decision {
     Refuse(RepairError),
 }
 
+/// Decides the next step for a request, by the rules at the top of this file.
 fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
     let place = match Place::of(cluster, request) {
         Ok(place) => place,
@@ -319,6 +321,7 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
     if member.is_learner {
         return Ok(());
     }
+    // A member without client URLs has never served in this cluster.
     if view.began_empty && member.client_urls.is_empty() {
         return Err(format!(
             "member {:x} has never served clients in the other members' cluster, whose data directories \
@@ -365,6 +368,7 @@ fn plan(cluster: &Cluster, member: &Member, salt: u64) -> Repair {
             && !cluster.removed.contains(id)
             && cluster.repair_that_added(*id).is_none()
     };
+    // The multiplication and the rotation only mix the bits, so that the ID looks random.
     let first = (member.id ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let successor = (0..).map(|step| first.wrapping_add(step)).find(is_free).expect("ids outnumber members");
     // If `member` is itself the unpromoted successor of a voter, its own successor becomes a voter.
@@ -400,6 +404,8 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
             break;
         }
         let cluster = leader.cluster();
+        // After a refusal, the other voters need only have reached the commit index of that time. Under load
+        // they would always lag behind the present one.
         let committed = memory.waiting.get(&request.member).map_or(hard_state.commit, |last| last.committed);
         let view = View { committed, ..observe(leader, &cluster, &status, request, &conditions) };
         match decide(&cluster, request, &view) {
@@ -453,6 +459,7 @@ async fn request_conditions(
     join_all(requests).await.into_iter().flatten().collect()
 }
 
+/// Collects what the leader knows about the members, from Raft, its connections and their `conditions`.
 fn observe(
     leader: &impl RepairHost,
     cluster: &Cluster,

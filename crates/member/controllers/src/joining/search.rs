@@ -21,6 +21,8 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn probe(network: &impl Transport, url: &str) -> Probe {
     match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+            // With status 503, a machine without data describes itself in the body, and a former member names
+            // its successors in a header.
             let former = members::moved_to(&response).map(Probe::FormerMember);
             apply::from_json(response.body()).map(Probe::Applicant).or(former).unwrap_or(Probe::Unreachable)
         }
@@ -70,6 +72,7 @@ pub async fn find_cluster(
                     Err(reason) => reason,
                 }
             }
+            // A former member has reported that the cluster now runs at `urls`.
             Decision::Follow(urls) => {
                 let members = join_all(urls.iter().map(|url| probe(network, url))).await;
                 if members.iter().any(|probe| probe.member().is_some()) {
@@ -125,7 +128,7 @@ pub async fn request_repair(
         match calls::repair::request(network, url, request).await {
             None => {}
             Some(Err(RepairError::NotLeader)) => "the cluster has no leader now".clone_into(&mut reason),
-            Some(Err(RepairError::Blocked(words))) => refusal = Some(words),
+            Some(Err(RepairError::Blocked(refusal_text))) => refusal = Some(refusal_text),
             Some(decided) => return decided,
         }
     }
@@ -163,7 +166,7 @@ async fn join(
             Some(Err(JoinRequestError::NotLeader)) => {
                 reason.get_or_insert_with(|| "the cluster has no leader now".to_owned());
             }
-            Some(Err(JoinRequestError::Refused(words))) => reason = Some(words),
+            Some(Err(JoinRequestError::Refused(refusal_text))) => reason = Some(refusal_text),
         }
     }
     Err(reason.unwrap_or_else(|| "no member can be reached".to_owned()))

@@ -16,6 +16,7 @@ const UNREACHABLE_WARNING: u64 = 15;
 pub(crate) struct Fitness {
     unreachable_ticks: u64,
     commit: CommitWait,
+    /// The result of the last tick, so that only a change is logged.
     database_hangs: bool,
 }
 
@@ -27,7 +28,8 @@ struct CommitWait {
 }
 
 impl CommitWait {
-    /// Returns the ticks for which this commit has been in progress.
+    /// Returns the ticks for which a commit has been in progress. `commit` identifies the running commit, if
+    /// there is one.
     fn tick(&mut self, commit: Option<u64>) -> u64 {
         let is_same = std::mem::replace(&mut self.commit, commit) == commit && commit.is_some();
         self.ticks = if is_same { self.ticks + 1 } else { 0 };
@@ -36,6 +38,8 @@ impl CommitWait {
 }
 
 impl Fitness {
+    /// Runs the checks. `shard` is the number of ticks for which a thread that serves clients has been
+    /// blocked.
     pub(crate) fn tick(&mut self, host: &impl MembershipHost, shard: u64) {
         let backend = host.engine().backend();
         host.engine().set_waits(Waits {
@@ -46,6 +50,7 @@ impl Fitness {
             differs_from_majority: host.phases().comparisons.is_diverged(),
             ..Waits::default()
         });
+        // `refuses` is true if the member must refuse requests that require a leader.
         let Stall { wal_hangs, database_hangs, refuses, .. } = stall(host);
         host.leadership().wal_wait.report(host.now(), wal_hangs);
         if !std::mem::replace(&mut self.database_hangs, database_hangs) && database_hangs {
@@ -93,6 +98,8 @@ pub fn stall(host: &impl MembershipHost) -> Stall {
     let settings = host.settings();
     let timeouts = host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout);
     let wal = (timeouts * settings.election_ticks() as f64) as u64;
+    // The engine compares each wait, in ticks, with its limits. `raft().waits()` has the waits as last
+    // recorded.
     host.engine().consequences(Waits { wal, ..host.raft().waits() })
 }
 

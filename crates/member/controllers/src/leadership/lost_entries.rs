@@ -58,6 +58,8 @@ pub(crate) fn resume(state: &MemberState, node: &mut Node) {
 /// Stores a change of Raft's recovery state. This blocks Raft for a sync, which delays nothing at the start
 /// of a recovery, and happens once at its end.
 pub fn record(dir: &DataDir, leader_state: &LeaderState, recovery: Option<Recovery>) {
+    // `recovery` is None once the member has all its entries again. `distrust` holds the stored reasons not
+    // to rely on this member's data.
     let recorded = dir.update(|state| state.distrust.has_lost_entries = recovery.is_some());
     let failure = match (recovery, recorded) {
         (None, Ok(())) => {

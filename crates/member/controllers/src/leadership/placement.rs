@@ -4,6 +4,11 @@
 //! The leader *polls* the voters for their measurements, and gives their [`ranking`](super::ranking) to Raft.
 //! Raft chooses every successor by that ranking: at a stop or a removal, for a stalled disk or damaged data,
 //! and for the transfers that this module starts.
+//!
+//! The *key of the backups* is `--backup-key-file`. A link's quality is `Bad`, `Unsteady` (bad some seconds
+//! ago), `Uncertain` (new, or with a recent lost probe) or `Good`, in this order. A leader's *patience* is
+//! the number of consecutive polls in which another voter must be much faster before it gets the leadership.
+//! A leader passes its patience to its successor in an *appointment*.
 
 use std::time::Duration;
 
@@ -27,7 +32,7 @@ const LAG_HEARTBEATS: u32 = 5;
 const BAD_LINK_HEARTBEATS: u32 = 3;
 
 /// The time after which a link that was bad counts as repaired.
-const REPAIRED: Duration = Duration::from_secs(60);
+const LINK_REPAIRED_AFTER: Duration = Duration::from_secs(60);
 
 const SYNC_SAMPLES: usize = 16;
 
@@ -83,6 +88,7 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
         member: host.id(),
         is_fit: is_serving && !is_damaged && !super::stall(host).is_unfit,
         applied: raft.applied(),
+        // The shortest recent WAL sync.
         sync: syncs.into_iter().flatten().min().map_or(0, micros),
         round_trips: others.into_iter().filter_map(|id| Some((id, micros(host.round_trip(id)?)))).collect(),
         links: links(host).collect(),
@@ -123,7 +129,9 @@ struct TermState {
     /// at that time.
     interval: Option<u64>,
     syncs: usize,
+    /// Decides on transfers to a voter that would commit faster.
     gains: Gains,
+    /// Decides on transfers away from a bad link.
     escapes: Escapes,
     /// True while a link is bad or a member is unfit, so that the next poll follows at once.
     is_alert: bool,
@@ -140,11 +148,14 @@ struct TermState {
 }
 
 impl TermState {
+    /// Polls the voters once, gives their ranking to Raft, and transfers the leadership if another voter
+    /// should lead.
     async fn review(&mut self, host: &impl RepairHost) {
         let (poll, is_mixed) = self.poll(host).await;
         let ranking: Vec<NodeId> = poll.ranking().into_iter().map(NodeId).collect();
         host.engine().inbox().call(move |raft| raft.rank_successors(&ranking));
 
+        // The number of voters to which this leader has a bad or unsteady link.
         let faults = poll.voters.len() - poll.reach(host.id(), Quality::Uncertain);
         self.is_alert = faults > 0 || poll.reports.values().any(|report| !report.is_fit);
         if !host.settings().preferred_leaders.is_empty() {
@@ -161,7 +172,7 @@ impl TermState {
             self.gains.patience = self.gains.patience.max(patience);
             self.escapes.count = escapes;
         }
-        if self.interval.is_none() || host.now() - self.accepted_at >= REPAIRED {
+        if self.interval.is_none() || host.now() - self.accepted_at >= LINK_REPAIRED_AFTER {
             self.accepted_faults = faults;
         }
         if faults >= self.accepted_faults {
@@ -171,6 +182,8 @@ impl TermState {
         self.leave_bad_link(host, &poll, better, faults).await;
 
         let interval = host.now().as_secs() / INTERVAL.as_secs();
+        // Only the first poll in each interval is a regular one. The extra polls during a fault do not count
+        // towards the patience.
         if self.interval.replace(interval) != Some(interval) {
             (self.syncs, _) = *host.leadership().placement.syncs.lock();
             let faster = self.gains.add(&poll);
@@ -179,8 +192,8 @@ impl TermState {
             if self.polls_without_key > 1 && self.polls_without_key.is_power_of_two() {
                 move_to_key_holder(host, &poll).await;
             } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
-                // This transfer needs a cluster without etcd members, since such a member would not have
-                // reported that the operator chose this leader.
+                // There is no transfer for latency while a member runs etcd. An etcd leader sends no
+                // appointment, so this leader could not know that the operator has chosen it.
                 self.move_to_faster(host, &poll, faster).await;
             }
         }
@@ -196,8 +209,10 @@ impl TermState {
         faults: usize,
     ) {
         let status = host.raft_status();
+        // Entries that were in the log at the previous poll are still not committed.
         let is_stuck = status.hard_state.commit.0 < std::mem::replace(&mut self.last_index, status.last.0)
             && !poll.reaches_quorum(host.id());
+        // Only a leader that the operator has chosen has unlimited patience.
         let is_chosen = self.gains.patience == Patience::UNLIMITED;
         let may_move = !(is_chosen && faults <= self.accepted_faults) && self.may_move(host);
         better.retain(|id| is_stuck || may_move && poll.link(host.id(), *id) == Quality::Good);
@@ -212,7 +227,7 @@ impl TermState {
             host.engine().inbox().call(move |raft| raft.resign(NodeId(to)));
         }
         match membership::transfer(host, to).await {
-            // The successor may be distant, so it gets the shortest delay, and returns the leadership soon
+            // The successor may be distant, so it gets the least patience, and returns the leadership soon
             // after the link has healed.
             Ok(()) => placement::appoint(host, to, Patience::FIRST, self.escapes.count).await,
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
@@ -243,7 +258,8 @@ impl TermState {
     /// Collects the reports of all connected voters. Also returns whether a voter runs etcd, or a release
     /// that sends no reports.
     async fn poll(&self, host: &impl RepairHost) -> (VoterPoll, bool) {
-        // The check for lag costs a wake-up, so it runs only when a transfer is likely.
+        // A voter counts as unfit if it has not applied the present commit index after a short wait. That
+        // wait costs a wake-up, so it happens only when a transfer is likely.
         let mut committed = 0;
         if self.is_alert || !self.gains.is_empty() {
             committed = host.raft().committed();
@@ -267,6 +283,8 @@ impl TermState {
         )
     }
 
+    /// Whether an optional transfer may start: placement is enabled, this member is not a preferred leader,
+    /// and no other transfer runs.
     fn may_move(&self, host: &impl RepairHost) -> bool {
         let settings = host.settings();
         let status = host.raft_status();
@@ -296,6 +314,7 @@ async fn move_to_key_holder(host: &impl RepairHost, poll: &VoterPoll) {
     }
 }
 
+/// The best of the `candidates` according to Raft.
 fn successor(host: &impl MembershipHost, candidates: Vec<u64>) -> Option<u64> {
     Some(host.successor(&candidates.into_iter().map(NodeId).collect::<Vec<_>>())?.0)
 }

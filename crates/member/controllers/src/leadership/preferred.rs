@@ -1,5 +1,6 @@
 //! `--preferred-leaders`: translates the names to member IDs for Raft. A leader leaves out the members that
-//! it knows to be cut off.
+//! it knows to be *cut off*: they reach no quorum, or lack the key of the backups, and would have to resign
+//! again.
 
 use apply::Cluster;
 use raft::NodeId;

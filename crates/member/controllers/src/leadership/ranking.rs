@@ -1,6 +1,6 @@
 //! Ranks the voters as leaders: first by the number of voters that they reach, and then by the time in which
-//! they would commit a write. A voter that lacks the key of the backups comes after those that have it, and
-//! never gets the leadership for its latency.
+//! they would commit a write. A voter that lacks the key of the backups (`--backup-key-file`) comes after
+//! those that have it, and never gets the leadership for its latency.
 //!
 //! The leader polls the voters for their [`Report`]s. A member has a *gain* if it would be a better leader
 //! than the present one, and a *move* is a leadership transfer for that reason. [`Gains`] decides on moves to
@@ -34,9 +34,13 @@ pub(crate) struct Report {
     pub(crate) member: u64,
     /// False while the voter starts, stops, is damaged or declines the leadership.
     pub(crate) is_fit: bool,
+    /// The voter's applied index.
     pub(crate) applied: u64,
+    /// The duration of a sync of its WAL.
     pub(crate) sync: u64,
+    /// The round-trip times to the other voters, by ID.
     pub(crate) round_trips: BTreeMap<u64, u64>,
+    /// The quality of the links to the other voters, by ID. `Bad` < `Unsteady` < `Uncertain` < `Good`.
     pub(crate) links: BTreeMap<u64, Quality>,
     /// The voter's flags for backups, if it reports them.
     #[serde(default)]
@@ -68,6 +72,7 @@ impl VoterPoll {
         let mut voters = self.voters.clone();
         voters.sort_by_key(|id| {
             let is_unfit = self.reports.get(id).is_some_and(|report| !report.is_fit);
+            // A voter that is down is assumed to reach as many voters as the leader.
             let reach =
                 self.reach(if self.connected.contains(id) { *id } else { self.leader }, Quality::Uncertain);
             (is_unfit, self.lacks_key(*id), Reverse(reach), self.commit_time(*id).unwrap_or(Duration::MAX))
@@ -92,8 +97,8 @@ impl VoterPoll {
 
     /// The quality of the link between two voters: the worse of the ratings from its two ends.
     pub(super) fn link(&self, one: u64, other: u64) -> Quality {
-        let judged = |from, to| self.reports.get(&from)?.links.get(&to).copied();
-        judged(one, other).into_iter().chain(judged(other, one)).min().unwrap_or(Quality::Uncertain)
+        let rating = |from, to| self.reports.get(&from)?.links.get(&to).copied();
+        rating(one, other).into_iter().chain(rating(other, one)).min().unwrap_or(Quality::Uncertain)
     }
 
     /// The number of voters that `id` reaches with at least the quality `least`, itself included.
@@ -121,6 +126,7 @@ impl VoterPoll {
     pub(super) fn commit_time(&self, id: u64) -> Option<Duration> {
         let others = self.connected.iter().filter(|other| **other != id);
         let response = |other: &u64| Some(self.round_trip(id, *other)?.saturating_add(self.sync(*other)));
+        // The 0 stands for the leader's own vote, which needs no round trip.
         let mut times: Vec<u64> = others.filter_map(response).chain([0]).collect();
         times.sort_unstable();
         let own = if id == self.leader && self.is_idle { 0 } else { self.sync(id) };
@@ -139,16 +145,18 @@ impl VoterPoll {
         self.reports.get(&id).or_else(slowest).map_or(0, |report| report.sync)
     }
 
+    /// Whether `id` would commit much faster than the leader, and reaches at least as many voters.
     fn has_large_gain(&self, id: u64) -> bool {
-        let loses_nobody = [Quality::Uncertain, Quality::Good]
+        let reaches_as_many = [Quality::Uncertain, Quality::Good]
             .iter()
             .all(|least| self.reach(id, *least) >= self.reach(self.leader, *least));
-        loses_nobody
+        reaches_as_many
             && !self.lacks_key(id)
             && self.link(self.leader, id) >= Quality::Uncertain
             && self.is_much_faster(id, self.leader)
     }
 
+    /// Whether `one` would commit in at most half the time of `other`, and at least [`MIN_GAIN`] sooner.
     fn is_much_faster(&self, one: u64, other: u64) -> bool {
         let times = self.commit_time(one).zip(self.commit_time(other));
         times.is_some_and(|(one, other)| one + one.max(MIN_GAIN) <= other)
@@ -181,7 +189,7 @@ pub(super) struct Gains {
     /// The number of consecutive polls with a gain, by member.
     streaks: BTreeMap<u64, u64>,
     /// The number of consecutive polls without a gain for any member.
-    calm: u64,
+    polls_without_gain: u64,
 }
 
 impl Gains {
@@ -193,8 +201,8 @@ impl Gains {
     pub(super) fn add(&mut self, poll: &VoterPoll) -> Vec<u64> {
         let faster = poll.reports.iter().filter(|(id, report)| report.is_fit && poll.has_large_gain(**id));
         self.streaks = faster.map(|(id, _)| (*id, self.streaks.get(id).unwrap_or(&0) + 1)).collect();
-        self.calm = if self.is_empty() { self.calm + 1 } else { 0 };
-        if self.calm >= DAY && self.patience != Patience::UNLIMITED {
+        self.polls_without_gain = if self.is_empty() { self.polls_without_gain + 1 } else { 0 };
+        if self.polls_without_gain >= DAY && self.patience != Patience::UNLIMITED {
             self.patience = Patience::FIRST;
         }
         self.streaks.iter().filter(|(_, polls)| **polls >= self.patience.0).map(|(id, _)| *id).collect()

@@ -19,7 +19,9 @@ const REMAINING_TICKS: u64 = 3;
 /// would shorten the pause that the cluster tolerates without an election.
 pub struct Ticker {
     last: Duration,
+    /// True while the first election timeout may still be shortened: see [`advance_clock`].
     may_advance: bool,
+    /// Measures for how long this member has been blocked, and so whether it can lead.
     fitness: Fitness,
     preferred: PreferredLeaders,
 }
@@ -45,6 +47,7 @@ impl Ticker {
     pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
         self.last = Clock::now(host);
         engine::tick(host, false);
+        // Logs a WAL write that hangs.
         host.leadership().wal_wait.report(self.last, super::stall(host).wal_hangs);
     }
 
@@ -54,10 +57,14 @@ impl Ticker {
         let now = Clock::now(host);
         let settings = host.settings();
         let elapsed = now - std::mem::replace(&mut self.last, now);
+        // `shard_stall` is the number of ticks for which a thread that serves clients has been blocked.
         self.fitness.tick(host, host.shard_stall());
+        // The flag reports that this tick is more than an election timeout late, as after a pause of the
+        // process.
         engine::tick(host, elapsed > settings.heartbeat + settings.election_timeout);
         self.may_advance = self.may_advance && settings.initial_election_tick_advance && !advance_clock(host);
         self.preferred.tick(host);
+        // A leader with a bad link checks whether another member should lead.
         super::placement::tick(host);
     }
 }

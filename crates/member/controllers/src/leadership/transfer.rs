@@ -11,17 +11,21 @@ use crate::MembershipHost;
 const HAND_OVER_POLL: Duration = Duration::from_millis(2);
 
 /// Asks Raft to transfer the leadership. Raft gives up after an election timeout.
-pub fn start_transfer(pipeline: &impl engine::Host, to: u64) {
-    engine::checkpoint_all_leases(pipeline);
-    pipeline.engine().inbox().transfer(NodeId(to));
-    engine::drive(pipeline);
+pub fn start_transfer(engine_host: &impl engine::Host, to: u64) {
+    // The remaining times of the leases enter the log first, so that the next leader continues with them.
+    engine::checkpoint_all_leases(engine_host);
+    engine_host.engine().inbox().transfer(NodeId(to));
+    // Lets Raft process what was just put into its inbox.
+    engine::drive(engine_host);
 }
 
 /// The error of a request that was proposed at `since` and has no response in time.
 pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
     let waited = host.now().saturating_sub(since);
     let connected = |id: u64| host.connected_for(id).is_some_and(|time| time > waited);
-    let lost = match host.raft().leader() {
+    // Whether the connection to the leader, or the leader's to a quorum, was missing at some time during the
+    // request.
+    let is_connection_lost = match host.raft().leader() {
         0 => false,
         leader if leader == host.id() => {
             let cluster = host.cluster();
@@ -31,12 +35,12 @@ pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
         leader => !connected(leader),
     };
     let elected = *host.leadership().elected.lock();
-    timeout_error(since, elected, host.settings().election_timeout, lost)
+    timeout_error(since, elected, host.settings().election_timeout, is_connection_lost)
 }
 
 /// Transfers the leadership before this member stops, so that the others need not wait for an election
-/// timeout. It lasts one election timeout at most. A follower declines the leadership instead, since it could
-/// neither pass it on nor write a last backup.
+/// timeout. It lasts one election timeout at most. A follower that stops declines the leadership from now on:
+/// if it were elected, it would have no time to pass the leadership on, or to write a last backup.
 pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
     if host.raft().is_alone() {
         // This member will lead again, and continue with these lease times.
@@ -58,15 +62,17 @@ async fn transfer_to_successor(host: &impl MembershipHost) {
         );
     };
     let began = host.now();
-    let mut asked = began;
+    let mut requested_at = began;
     host.transfer_leader(to.0);
     while host.raft().is_leader() || host.raft().leader() == 0 {
         // A successor that is stopping too declines, and soon disconnects.
         let mut is_gone = host.raft().is_leader() && host.connected_for(to.0).is_none();
-        if is_gone || host.raft().is_leader() && host.now() - asked > limit / 5 {
+        // The next candidate is tried if this one has disconnected, or has not taken over within a fifth of
+        // the limit.
+        if is_gone || host.raft().is_leader() && host.now() - requested_at > limit / 5 {
             untried.retain(|id| *id != to && host.connected_for(id.0).is_some());
             if let Some(next) = host.successor(&untried) {
-                (to, asked, is_gone) = (next, host.now(), false);
+                (to, requested_at, is_gone) = (next, host.now(), false);
                 host.transfer_leader(to.0);
             }
         }
@@ -95,18 +101,18 @@ pub(crate) fn connected_voters(host: &impl MembershipHost) -> Vec<NodeId> {
 
 /// The error for a request that was proposed at `since` and has timed out. `elected` is when this member
 /// became leader: if that was soon after `since`, the request may have been lost with the previous leader.
-/// `lost` is true if there is no connection to the leader or to a quorum.
+/// `is_connection_lost` is true if there is no connection to the leader or to a quorum.
 fn timeout_error(
     since: Duration,
     elected: Option<Duration>,
     election_timeout: Duration,
-    lost: bool,
+    is_connection_lost: bool,
 ) -> Error {
     let failed = elected.is_some_and(|elected| {
         let before = elected.checked_sub(2 * election_timeout);
         since < elected && before.is_none_or(|before| since > before)
     });
-    match (failed, lost) {
+    match (failed, is_connection_lost) {
         (true, _) => Error::TimeoutLeaderFail,
         (false, true) => Error::TimeoutConnectionLost,
         (false, false) => Error::Timeout,
@@ -121,13 +127,17 @@ mod tests {
     fn a_timeout_names_its_cause() {
         let timeout = Duration::from_secs(1);
         let elected = Duration::from_secs(9);
-        let why = |before_election: u64, lost| {
+        let why = |before_election: u64, is_connection_lost| {
             let since = elected.checked_sub(Duration::from_millis(before_election)).expect("a time");
-            timeout_error(since, Some(elected), timeout, lost)
+            timeout_error(since, Some(elected), timeout, is_connection_lost)
         };
-        for lost in [false, true] {
-            assert_eq!(why(1, lost), Error::TimeoutLeaderFail);
-            assert_eq!(why(1_999, lost), Error::TimeoutLeaderFail, "the leader before may have had it");
+        for is_connection_lost in [false, true] {
+            assert_eq!(why(1, is_connection_lost), Error::TimeoutLeaderFail);
+            assert_eq!(
+                why(1_999, is_connection_lost),
+                Error::TimeoutLeaderFail,
+                "the leader before may have had it"
+            );
         }
         // The election was long before the request, or after it.
         for before in [0, 2_001] {

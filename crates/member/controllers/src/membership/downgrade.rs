@@ -52,6 +52,8 @@ pub async fn enable(member: &impl LocalMember, target: &str) -> Result<String, D
 /// cluster version. Without a downgrade it succeeds too, as in etcd 3.7.
 pub async fn cancel(member: &impl LocalMember) -> Result<String, DowngradeError> {
     member.linearize().await.map_err(DowngradeError::Failed)?;
+    // A cluster that came from etcd keeps its old version (`is_kept`), so that a rollback stays possible. A
+    // cancellation ends that too.
     if is_enabled(&member.cluster()) || versions::is_kept(&member.cluster()) {
         set_target(member, None).await?;
     } else {
@@ -93,6 +95,7 @@ fn parse_target(text: &str) -> Result<Version, DowngradeError> {
     Version::parse(text).or_else(|| Version::parse(&format!("{text}.0"))).ok_or(DowngradeError::Format)
 }
 
+/// Checks that a cluster at version `current` can start a downgrade to `target`.
 fn check(current: Option<Version>, target: Version, is_under_way: bool) -> Result<(), DowngradeError> {
     let current = current.ok_or(DowngradeError::NoVersion)?;
     if !target.is_one_below(current) {

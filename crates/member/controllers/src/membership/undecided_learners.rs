@@ -54,8 +54,9 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     }
     // A leader that applies an entry of its own term is the first to apply it, and must not wait for a silent
     // member.
-    let is_late = crate::backups::leading_term(host.engine()).is_none();
-    let cairns = if is_late { host.urls_of_active_cairns() } else { Vec::new() };
+    // True unless this member is such a leader, so that other members may have applied the entry already.
+    let may_be_behind = crate::backups::leading_term(host.engine()).is_none();
+    let cairns = if may_be_behind { host.urls_of_active_cairns() } else { Vec::new() };
     let cluster_id = host.engine().cluster_id();
     let requests = FuturesUnordered::from_iter(
         cairns.iter().map(|url| applied_members::query(host, url, cluster_id, entry, learner)),
@@ -63,7 +64,8 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     first(requests).await
 }
 
-/// The evidence by which the entry is applied: the `response` from [`query`], or else the learner limit that
+/// Decides how the entry is applied. `Evidence::Limit` adds the learner only within that number of learners,
+/// and `NO_ETCD` always adds it. The result is the `response` from [`query`], or else the learner limit that
 /// etcd would have with this member's flags.
 pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>) -> Evidence {
     let evidence = response.unwrap_or_else(|| match host.oldest_etcd() {
@@ -115,6 +117,7 @@ async fn first<F: Future<Output = Option<Evidence>>>(mut requests: FuturesUnorde
 /// member of this cluster responds there.
 async fn query_etcd(host: &impl PeerPrograms, url: &str, learner: u64) -> Option<Evidence> {
     let first = members::query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await?;
+    // Only Cairn reports a process number.
     if first.process.is_some() || first.cluster_info.cluster_id != host.engine().cluster_id() {
         return None;
     }

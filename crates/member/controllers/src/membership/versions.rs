@@ -97,6 +97,7 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
         }
         // A leader begins once the first entry of its term is applied: only then does it know what earlier
         // leaders proposed.
+        // The lessor becomes primary when that entry is applied.
         if !host.raft().is_leader() || !host.engine().shared().lessor.lock().is_primary() {
             continue;
         }
@@ -122,6 +123,7 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
 
 /// Asks all members for their versions, and proposes a new cluster version if necessary.
 pub(crate) async fn update(host: &impl MembershipHost) {
+    // The term in which this member leads.
     let term = host.engine().primary_term();
     let cluster = host.cluster();
     let responses = request_all(host, &cluster, host.id(), host.settings().request_timeout()).await;
@@ -194,7 +196,8 @@ fn lowest(responses: &BTreeMap<u64, Option<Versions>>) -> Option<Version> {
     responses.values().map(server_version).collect::<Option<Vec<_>>>()?.into_iter().min()
 }
 
-/// True if the version must not rise although all members support a later one.
+/// True if the cluster came from etcd and keeps its version, so that a rollback stays possible. Any record of
+/// a downgrade, even of a cancelled one, ends that.
 pub(crate) fn is_kept(cluster: &Cluster) -> bool {
     let version = Version::of(cluster);
     // `LOWEST` is not kept, since it only means that not all members had reported their versions.
@@ -259,6 +262,7 @@ pub async fn is_compatible(transport: &impl Transport, cluster: &Cluster, own: u
     )
 }
 
+/// The rule of [`is_compatible`]. `others` has the response of each other member, or None if it gave none.
 fn compatible<'a>(others: impl Iterator<Item = Option<&'a Versions>>, is_downgrading: bool) -> bool {
     let own = Version::own();
     // During a downgrade to this member's version, the cluster still has the next higher version.

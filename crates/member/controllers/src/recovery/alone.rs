@@ -13,7 +13,7 @@
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use api::raftpb::{ConfChange, ConfChangeType};
-use apply::{ChangeContext, Cluster, Member as Other, StateChange};
+use apply::{ChangeContext, Cluster, Member, StateChange};
 use backend::Backend;
 use bytes::Bytes;
 use prost::Message as _;
@@ -33,17 +33,19 @@ pub(super) fn alone(
 ) -> Result<(), StartupError> {
     let StoredMember { id, machine, shared, wal, log: recovered, .. } = stored;
     let id = *id;
-    let noted = recovered.hard_state.commit;
-    let known = noted.max(machine.applied().0);
+    // The commit index in the WAL. The applied index can be higher, and is committed too.
+    let wal_commit = recovered.hard_state.commit;
+    let known = wal_commit.max(machine.applied().0);
     // An uncommitted removal of this member is discarded, together with all later entries.
     let removal = recovered.entries.iter().position(|entry| entry.index > known && removes(entry, id));
     let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
     let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
     // The present members depend on the whole log, not only on the store.
     apply_all(backend, machine, &recovered.entries)?;
+    // True if a repair has removed this member, whose ID may now be added again.
     let was_removed = machine.cancel_repair(id);
     let cluster = shared.cluster.get();
-    let members: Vec<Other> = cluster.members.values().cloned().collect();
+    let members: Vec<Member> = cluster.members.values().cloned().collect();
     if cluster.removed.contains(&id) {
         return Err(StartupError::Removed(id));
     }
@@ -85,7 +87,7 @@ pub(super) fn alone(
     recovered.hard_state = hard_state;
     tracing::info!(
         "local-member-id" = format!("{id:x}"),
-        "wal-commit-index" = noted.0,
+        "wal-commit-index" = wal_commit.0,
         "commit-index" = last.0,
         "uncommitted-entries" = committed.0 - known.0,
         "discarded-uncommitted-entries" = dropped,
@@ -114,28 +116,30 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
     let own = cluster.members.get(&id);
     // The successor from this member's repair may have its address, and has to be removed before this member
     // is added again.
-    let takes_address = |other: &&Other| {
+    let has_own_address = |other: &&Member| {
         own.is_none()
             && other.is_learner
             && other.peer_urls.iter().any(|url| settings.peer_urls.contains(url))
     };
-    let (first, last): (Vec<&Other>, Vec<&Other>) =
-        cluster.members.values().filter(|member| member.id != id).partition(takes_address);
-    let vote = match own {
+    let (first, last): (Vec<&Member>, Vec<&Member>) =
+        cluster.members.values().filter(|member| member.id != id).partition(has_own_address);
+    // The context of the change that makes this member a voter, if it is not one.
+    let voter_context = match own {
         None => {
             let name = settings.name.clone();
             let peer_urls = settings.peer_urls.clone();
-            Some(apply::to_json(&Other { id, name, peer_urls, ..Other::default() }))
+            Some(apply::to_json(&Member { id, name, peer_urls, ..Member::default() }))
         }
         Some(own) if own.is_learner => {
-            let member = Other { id, ..Other::default() };
+            let member = Member { id, ..Member::default() };
             Some(apply::to_json(&ChangeContext { member, is_promote: true }))
         }
         Some(_) => None,
     };
-    let added = vote.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
+    let added = voter_context.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
     let remove = |other: u64| change(ConfChangeType::ConfChangeRemoveNode, other, None);
     let mut changes: Vec<ConfChange> = first.iter().map(|other| remove(other.id)).chain(added).collect();
+    // A successor that is only reserved is added and removed at once, which ends its repair.
     if let Some((_, repair)) = cluster.unfinished_repair()
         && !cluster.members.contains_key(&repair.successor)
     {

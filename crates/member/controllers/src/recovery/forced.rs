@@ -5,6 +5,8 @@
 //! only one of the two. So a [`Raise`] is recorded before both, and removed after both. Any start of a
 //! cluster's only member that finds it raises the revision.
 //!
+//! A *survivor* is a backup, member or replica that may have entries that this log lacks.
+//!
 //! No log entry contains the raise. A member that joins later has no entries, and so gets the raised revision
 //! in a snapshot.
 
@@ -27,6 +29,7 @@ fn record(dir: &DataDir, raise: Raise) -> Result<(), StartupError> {
 
 /// The inputs for the recovery decision, as they are before the comparison with any survivor.
 pub fn facts(settings: &ControllerSettings, state: &MemberState, stored: &StoredMember) -> RecoveryFacts {
+    // The stored reasons not to rely on this member's data.
     let distrust = &state.distrust;
     let has_lost =
         state.operations.raise.is_some() || distrust.has_lost_entries || distrust.outdated.is_some();
@@ -52,6 +55,7 @@ pub async fn force(
 ) -> Result<Compared, StartupError> {
     let state = dir.state()?;
     let facts = facts(settings, &state, stored);
+    // `is_explicit` is true if the operator has accepted the loss of writes.
     if !facts.is_explicit
         && let Some(ahead) = find_successor(tail, survivors).await
     {
@@ -59,11 +63,14 @@ pub async fn force(
         return Ok(Compared { verdict, parent: None, taken_from: Vec::new(), ahead: Some(ahead) });
     }
     let mut raise = state.operations.raise.unwrap_or_default();
+    // The revision must be raised above any that a survivor has reached.
     raise.highest = survivors.iter().map(|one| one.reach().revision).fold(raise.highest, i64::max);
     // The raise is recorded first, because once the entries are in the log, nothing else shows that the log
-    // had lacked them.
+    // had lacked them. A member that does not have every write anyway needs no early record, since a repeated
+    // start comes to the same decision.
     let mut is_recorded = !facts.has_every_write || planted::is("loss-unrecorded");
     let keep = |batch: Batch<'_>| {
+        // The batch has entries that a quorum has committed without this member.
         if batch.shows_loss && !std::mem::replace(&mut is_recorded, true) {
             record(dir, raise)?;
         }
@@ -81,6 +88,7 @@ pub async fn force(
     if !compared.taken_from.is_empty() {
         flush(backend)?;
     }
+    // The member's log is now that of its own cluster, which the stored state must reflect.
     dir.replace_state(MemberState::into_forced)?;
     Ok(compared)
 }
@@ -107,6 +115,8 @@ pub fn raise_revision(
         let last = shared.store.current_revision();
         let bump = default_bump(last, highest);
         machine.raise_revision(&entry[0], bump).map_err(StartupError::Machine)?;
+        // `parent` is the point in the backups from which the new history branches. It cannot be later than
+        // this member's own state.
         if let Some(end) = parent {
             let parent = Parent { index: end.index.min(before.0), revision: end.revision.min(last), ..end };
             dir.update(|state| state.identity.origin.parent = Some(parent))?;

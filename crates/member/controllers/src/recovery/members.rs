@@ -35,6 +35,8 @@ impl Members {
             let Ok(change) = ConfChange::decode(&*entry.data) else { continue };
             let is_committed = entry.index <= stored.log.hard_state.commit;
             match change.r#type() {
+                // An uncommitted change may or may not take effect, so the worse case counts: more voters,
+                // and no vote for this member.
                 ConfChangeType::ConfChangeAddNode => {
                     voters.insert(change.node_id());
                     is_voter |= is_committed && change.node_id() == stored.id;

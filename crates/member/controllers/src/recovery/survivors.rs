@@ -1,5 +1,6 @@
 //! Compares the local log with the logs that have survived elsewhere, and copies the entries that it lacks. A
-//! *survivor* is a timeline of the backups, a member or a replica.
+//! *survivor* is a member, a replica or a *timeline* of the backups: the backups of one history, which a
+//! restore or a forced start ends.
 //!
 //! All survivors are read in the same way, starting at the last committed request of the local log. Indexes
 //! and terms repeat in a cluster that was restored or bootstrapped again, but a request has a random ID. So a
@@ -141,6 +142,7 @@ fn is_request(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
+/// Whether an entry can raise the revision.
 fn may_write(entry: &Entry) -> bool {
     let request = api::raft_request::decode(&*entry.data).ok().filter(|_| is_request(entry));
     request.is_some_and(|it| {
@@ -184,13 +186,14 @@ impl Tail {
     /// revision, and only by one.
     pub fn reach_of_revision(&self, revision: i64) -> Reach {
         let mut index = self.applied.0;
-        let mut more = revision.saturating_sub(self.applied.1);
-        while more > 0
+        // The number of writes that are still needed to reach `revision`.
+        let mut missing_writes = revision.saturating_sub(self.applied.1);
+        while missing_writes > 0
             && let Some(entry) = self.get(index.next())
         {
-            (index, more) = (entry.index, more - i64::from(may_write(entry)));
+            (index, missing_writes) = (entry.index, missing_writes - i64::from(may_write(entry)));
         }
-        let index = Index(index.0.saturating_add_signed(more));
+        let index = Index(index.0.saturating_add_signed(missing_writes));
         Reach { revision, ..self.reach_of_index(index) }
     }
 
@@ -220,6 +223,8 @@ impl Tail {
     fn is_related(&self, comparison: &Comparison, reach: Reach) -> bool {
         let entries = i128::from(reach.committed.0) - i128::from(self.applied.0.0);
         let revisions = i128::from(reach.revision) - i128::from(self.applied.1);
+        // Each entry raises the revision by one at most. So in one history, the revisions differ in the same
+        // direction as the indexes, and by no more.
         let fits = (entries.min(0)..=entries.max(0)).contains(&revisions) && self.last().0 > Term(1);
         !comparison.is_other_history && (comparison.has_common_request || reach.is_current && fits)
     }
@@ -233,12 +238,15 @@ impl Tail {
     ) -> Option<Vec<Entry>> {
         let reach = survivor.reach();
         loop {
+            // The survivor's uncommitted entries count only if its log is later in Raft's order.
             let end = if reach.last > self.last() { reach.last.1 } else { reach.committed };
             if comparison.is_other_history || comparison.failure.is_some() || end <= self.committed {
                 return None;
             }
             let mut after = Index(0);
             let mut read = Ok(None);
+            // The first read starts before the tail, to find a common request. If the survivor no longer has
+            // that entry, it starts at the end of the local log.
             for start in cursor.map_or(vec![self.before.1, self.last().1], |cursor| vec![cursor]) {
                 if matches!(read, Ok(None)) {
                     (after, read) = (start, survivor.read(start).await);
@@ -246,6 +254,7 @@ impl Tail {
             }
             let (term, mut entries) =
                 read.map_err(|error| comparison.failure = Some(error.to_string())).ok()??;
+            // Another term at a committed index proves another history.
             if self.term_at(after) != Some(term) {
                 comparison.is_other_history = after <= self.committed;
                 return None;
@@ -255,6 +264,8 @@ impl Tail {
             let common = entries.iter().take_while(|entry| self.get(entry.index) == Some(entry)).count();
             let mut new = entries.split_off(common);
             comparison.has_common_request |= entries.iter().any(is_request);
+            // The first entry that differs proves another history if the local one is committed, or has the
+            // same term.
             let own = new.first().and_then(|first| Some((first, self.get(first.index)?)));
             comparison.is_other_history =
                 own.is_some_and(|(first, own)| own.index <= self.committed || own.term == first.term);
@@ -277,6 +288,7 @@ impl Tail {
         self.entries.retain(|own| entries.first().is_none_or(|first| own.index < first.index));
         self.entries.extend(entries);
         self.committed = self.committed.max(committed.min(self.last().1));
+        // The tail is shortened to begin at its last committed request again.
         let request = self.entries.iter().rposition(|own| own.index <= self.committed && is_request(own));
         if let Some(dropped) = self.entries.drain(..request.unwrap_or(0)).next_back() {
             self.before = (dropped.term, dropped.index);
@@ -328,12 +340,14 @@ pub async fn compare<E>(
             let survivor = &survivors[at];
             let mut cursor = None;
             while let Some(entries) = tail.next_batch(survivor, comparison, &mut cursor).await {
+                // Entries are copied only if the rules of this recovery ask for that.
                 if decide(RecoveryFacts { surviving: Surviving::Entries, ..facts })
                     != RecoveryDecision::TakeEntries
                 {
                     facts.surviving = Surviving::Entries;
                     break;
                 }
+                // The last entry that the survivor knows to be committed.
                 let known = survivor.reach().committed;
                 let shows_loss = entries.first().is_some_and(|first| first.index <= known);
                 let committed = entries.last().map_or(known, |last| last.index.min(known));
@@ -357,6 +371,7 @@ pub async fn compare<E>(
         .max_by_key(|at| reach(*at).last)
         .map(|at| (at, comparisons[at].failure.clone().map_or(Untaken::Gap, Untaken::Failed)));
     if ahead.is_some() {
+        // A survivor has newer writes, but not as entries that could be copied.
         facts.surviving = Surviving::State;
     }
     Ok(Compared { verdict: decide(facts), parent, taken_from, ahead })

@@ -67,12 +67,14 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
 
 /// True if a member may run etcd. A cluster version below 3.6 counts too, since the etcd member may be down.
 fn may_have_etcd(host: &impl RepairHost) -> bool {
+    // The storage version is "3.5.0" for every cluster version below 3.6.
     host.oldest_etcd().is_some() || host.cluster().storage_version() == "3.5.0"
 }
 
 /// The number of learners that the cluster can have, including the successor of a repair.
 pub(crate) fn learner_limit(host: &impl RepairHost) -> usize {
     // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
+    // `learner_limit()` allows one learner more than `--max-learners` with `--auto-repair`.
     if may_have_etcd(host) { host.settings().max_learners } else { host.settings().learner_limit() }
 }
 

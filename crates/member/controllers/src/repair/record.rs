@@ -81,6 +81,8 @@ pub fn request(record: &RepairRecord, process: u64, obstacle: Option<&RepairBloc
 pub(super) fn check(record: &RepairRecord, now: i64, has_secret: bool) -> Result<(), RepairBlocker> {
     // A clock that was put back makes a repair later, never earlier.
     let recent = record.last.as_ref().filter(|last| now.saturating_sub(last.since) < DAY);
+    // Member ID 0 means that no record was ever written. `closed` means that the cluster requires a
+    // credential for repairs, which the member lacked when it wrote the record.
     if record.member == 0 {
         Err(RepairBlocker::UnknownCluster)
     } else if record.voters < MIN_VOTERS && !record.is_learner {

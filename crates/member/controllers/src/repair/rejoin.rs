@@ -1,4 +1,7 @@
 //! A repair while no member runs in this process: before the start, and after a failure.
+//!
+//! The *record* is the file `repair.json`, with the member's peers and its last repair. That repair is in the
+//! stage `Leaving` until the damaged data is set aside, then `Joining`, and finally `Done`.
 
 use std::io;
 use std::time::Duration;
@@ -90,6 +93,8 @@ pub async fn report_refusal(
 ) {
     let NotRepaired::Blocked(obstacle) = refusal else { return };
     let record = files.read_record();
+    // The process number is 0, since this process is about to exit, and will not respond to the leader's
+    // check.
     let request = record::request(&record, 0, Some(&obstacle));
     let _ = crate::joining::request_repair(record.cluster, &record.others, &request, peers).await;
 }
@@ -113,6 +118,7 @@ pub(super) fn record_damage(
         damage: damage.to_owned(),
         former,
         stage: Stage::Leaving,
+        // The leader's grant sets the real role.
         gets_vote: Some(false),
     };
     files.update_record(|record| record.last = Some(last))?;
@@ -158,6 +164,7 @@ pub async fn rejoin(
     let has_data = files.has_data() && !files.has_begun_to_set_aside(&last);
     let began = peers.now();
     let mut logged = String::new();
+    // Advice to append to a refusal, for a machine that has no data to start with.
     let way_out = match has_data {
         true => "",
         false => {
@@ -202,6 +209,7 @@ pub async fn wait_until_replaced(
     let is_other = |url: &&String| !settings.peer_urls.contains(url) && !record.peer_urls.contains(url);
     let named = settings.join.iter().chain(sources).chain(settings.initial_cluster.values().flatten());
     let named: Vec<String> = named.filter(is_other).cloned().collect();
+    // Only `--initial-cluster` is left to find the cluster by: see `is_replaced`.
     let needs_place = settings.join.is_empty() && sources.is_empty();
     loop {
         let former = join_all(record.others.iter().map(|url| crate::joining::probe(peers, url))).await;

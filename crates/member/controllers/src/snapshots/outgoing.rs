@@ -104,14 +104,14 @@ impl<State> Outgoing<State> {
     /// Ends an attempt.
     pub(crate) fn ended(&mut self, to: NodeId, arrived: bool, now: Duration) {
         let Some(Attempt { began, .. }) = self.attempts.remove(&to) else { return };
-        let failed_before =
+        let first_failure_at =
             self.failed.remove(&to).filter(|(_, next)| began <= *next + SERIES_GAP).map(|(since, _)| since);
         if !arrived {
             // The first failure causes no backoff, since the member may only have restarted.
-            let backoff = failed_before.map_or(Duration::ZERO, |since| {
+            let backoff = first_failure_at.map_or(Duration::ZERO, |since| {
                 (now.saturating_sub(since) / 2).min(MAX_BACKOFF).max(now.saturating_sub(began))
             });
-            self.failed.insert(to, (failed_before.unwrap_or(now), now + backoff));
+            self.failed.insert(to, (first_failure_at.unwrap_or(now), now + backoff));
         }
     }
 

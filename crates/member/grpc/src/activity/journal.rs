@@ -92,6 +92,7 @@ impl Journal {
             self.add_to_group(Reason::Failed, call, key, 1, Duration::ZERO);
         }
         let is_list = |one: &&KeyOperation| one.kind == OperationKind::Range && !one.range_end.is_empty();
+        // The call's duration without the time in which it waited for the client to read.
         let busy = call.took.saturating_sub(call.details.times.client);
         // A large response counts only if it was read, because one that the client never reads costs almost
         // nothing.
@@ -123,12 +124,14 @@ impl Journal {
             (Reason::Reading, stages.reading),
             (Reason::Sending, stages.sending),
         ];
+        // A stage counts as the reason if it has occupied more than half of the call.
         if let Some((reason, time)) = candidates.into_iter().find(|(_, time)| *time > call.took / 2) {
             self.add_to_group(reason, call, key, 1, time);
         }
         if call.took <= self.least_of_slowest {
             return;
         }
+        // The wait for the quorum includes this member's own WAL sync, which is moved to the stage `disk`.
         if let Some((proposed, agreed)) = times.quorum.filter(|_| times.has_proposed) {
             let own_wal = call.member.recent.wal_wait(proposed, agreed).min(stages.quorum);
             stages.quorum -= own_wal;
@@ -142,7 +145,8 @@ impl Journal {
     }
 
     /// Adds `requests` requests like `call` to their group. If the reason already has many groups, a new
-    /// group is left out, since a heavy group has probably begun early.
+    /// group is left out, since a group with many requests has probably got its first one before the limit
+    /// was reached.
     fn add_to_group(
         &mut self,
         reason: Reason,

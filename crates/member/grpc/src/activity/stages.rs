@@ -1,4 +1,5 @@
-//! Divides the time of a slow call among its stages.
+//! Divides the time of a slow call among its *stages*: waiting for memory or a turn, the disk, the quorum,
+//! applying, reading, and sending to the client.
 
 use std::time::Duration;
 
@@ -22,14 +23,17 @@ impl StageTimes {
     /// own WAL as part of `quorum`.
     pub(super) fn of(method: Method, began: Duration, took: Duration, times: &CallTimes) -> StageTimes {
         let mut left = took;
+        // Assigns time to a stage, but no more than is left, because the measured waits can overlap.
         let mut take = |time: Duration| {
             let taken = time.min(left);
             left -= taken;
             taken
         };
+        // When the call began to wait for the quorum, and when the quorum had agreed.
         let (admitted, agreed) = times.quorum.unwrap_or((began, began));
         let quorum = take(agreed.saturating_sub(admitted));
         let disk = take(times.disk);
+        // `times.client` is the wait for the client to read the response.
         let sending = take(times.client);
         // A write waits for its turn and for the disk before it is proposed, so `before_quorum` includes
         // those waits. A read waits for them after its read round.
@@ -39,6 +43,7 @@ impl StageTimes {
             false => before_quorum + times.turn,
         });
         let mut stages = StageTimes { waiting, disk, quorum, sending, ..StageTimes::default() };
+        // The unassigned time belongs to the stage in which the call has ended.
         let last_stage = match times.quorum {
             Some(_) if times.has_proposed => &mut stages.applying,
             Some(_) => &mut stages.reading,

@@ -36,6 +36,8 @@ impl<'a> Search<'a> {
     pub(super) async fn find(&mut self, query: &AuthorQuery) -> BTreeMap<i64, Author> {
         let mut found = query.run_locally(self.member);
         self.query_remote(self.members.clone(), query, &mut found).await;
+        // `without` returns the part of the query that is still unanswered. Replicas are queried only for
+        // that.
         if query.without(&found).is_some() {
             if self.replicas.is_none() {
                 let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));

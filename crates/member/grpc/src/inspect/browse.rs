@@ -56,6 +56,7 @@ pub(crate) async fn browse(
     let shared = Arc::clone(member);
     let response = read_on_worker(&flow, move || page(&shared, request, readable)).await?;
     let mut response = response.map_err(status::store)?;
+    // The user's permissions may have changed during the read.
     reader.check_again(&**member).map_err(status::of)?;
     let leases = response.entries.iter().map(|entry| entry.lease).filter(|lease| *lease != 0).collect();
     let ttls = ttls::of(member, call, leases).await;
@@ -72,6 +73,7 @@ fn page(
 ) -> Result<BrowseResponse, ReadError> {
     let BrowseRequest { prefix, text, limit, from, count_locks } = request;
     let limit = super::limit(limit).min(LIMIT);
+    // Only keys that exist now and that the user may read are listed.
     let scope = Scope::Existing(readable.clone());
     let found = if text.is_empty() {
         member.store().usage(&UsageQuery {
@@ -94,7 +96,9 @@ fn page(
         next: found.next,
         locks: if count_locks { locks(member, &readable) } else { 0 },
     };
+    // The bytes of the values that were read for this page.
     let mut read = 0;
+    // Each part is a folder or a key.
     for part in found.parts {
         if read >= MAX_VALUE_BYTES {
             response.next = part.name;

@@ -10,8 +10,8 @@ use server::Member;
 /// The most connections in a report.
 const CLIENTS: usize = 10;
 
-/// The number of waiting requests from which that is reported. A few requests wait whenever there are more
-/// long reads than threads for them.
+/// Waiting requests are reported as a problem only if there are at least this many. A few requests wait
+/// whenever there are more long reads than threads for them.
 const MANY_WAITING: i64 = 10;
 
 fn signed(number: impl TryInto<i64>) -> i64 {
@@ -29,6 +29,7 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
     let mut report = MemoryBudget {
         mode: mode.to_owned(),
         limit: signed(memory.limit().unwrap_or(0)),
+        // The budget's mark is the memory use above which memory counts as short.
         capacity: signed(budget.mark()),
         canceled: signed(memory.stalled_readers()),
         ..MemoryBudget::default()

@@ -22,6 +22,7 @@ pub(crate) async fn clients(
     let own_request = request.clone();
     let mut all = server::report(member, move |member| of(member, &observers, &own_request)).await;
     if request.whole_cluster {
+        // `all` is emptied, because the gathered reports include this process's own.
         let own = std::mem::take(&mut all);
         let Gathered { reports, missing } =
             cluster::gather_reports(member, call, CLIENTS, &request, own).await;
@@ -45,6 +46,7 @@ pub(super) fn of(member: &Member, observers: &Observers, request: &ClientsReques
             found.watch_count += described.watch_count;
             found.connections.push(described);
         }
+        // The list is cut whenever it has twice the limit, so that its memory stays bounded.
         if found.connections.len() == 2 * limit {
             found.keep_first(limit);
         }

@@ -144,6 +144,7 @@ pub(super) async fn replicas(
     let own = OverviewResponse { name, replicas: server::replicas(member), ..OverviewResponse::default() };
     let fetched = join_all(fetching).await;
     let overviews = Vec::from_iter(fetched.iter().flatten().chain([&own]));
+    // Several sources may report the same replica, so only its newest report is used.
     let others = diagnosis::replicas::newest(&overviews).into_values().filter(|one| one.id != member.id());
     others.map(|replica| Process::replica(member, replica)).collect()
 }
@@ -195,6 +196,7 @@ pub(crate) async fn members(
         client_urls: listed.client_urls.clone(),
         is_learner: listed.is_learner,
         error: overview.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+        // A member that runs etcd or refuses the user has still responded.
         is_reachable: matches!(overview, Ok(_) | Err(ReportError::Unsupported | ReportError::Forbidden)),
         overview: overview.ok(),
     });
@@ -229,6 +231,7 @@ pub(super) async fn top_of_all(
     let Gathered { reports: named, mut missing } = gather_reports(member, call, TOP, &each, own).await;
     let mut reports = Vec::new();
     for (name, report) in named {
+        // An older release ignores the prefix, and does not return it.
         match report.prefix == request.prefix {
             true => reports.push(report),
             false => missing.push(format!("{name}: runs an older release, which cannot count by prefix")),
@@ -250,7 +253,9 @@ fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
     for report in reports {
         let scale = if report.seconds > 0.0 { seconds / report.seconds } else { 1.0 };
         let own_total = report.total.clone().unwrap_or_default();
+        // If the report is full, a name that it omits may have had as many calls as its last row.
         let cut_off = report.rows.get(limit - 1).map_or(0, calls);
+        // The most calls that a name without a row in this report may have had.
         let unlisted = own_total.error.saturating_add(cut_off);
         add(&mut total, &TopRow { error: unlisted, ..own_total }, scale);
         for row in &report.rows {

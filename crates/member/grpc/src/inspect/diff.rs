@@ -40,6 +40,7 @@ pub(crate) async fn diff(
         bytes: RESPONSE_BYTES,
     };
     for revision in [query.from, query.to] {
+        // Refuses a revision that never existed, because a restore or a promotion has skipped it.
         service::floors::check_not_skipped(&**member, revision).map_err(status::of)?;
     }
     let state = DiffStream {
@@ -75,6 +76,7 @@ impl DiffStream {
     }
 
     async fn response(&mut self, query: DifferencesQuery) -> Result<DiffResponse, Status> {
+        // The caller may have lost the role root since the last response.
         self.caller.check_again(&*self.member).map_err(status::of)?;
         let store = self.member.store().clone();
         let (query, found) = read_on_worker(&self.flow, move || {

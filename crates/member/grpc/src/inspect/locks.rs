@@ -46,6 +46,7 @@ pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]
 pub(super) async fn add_leaders_ttls(member: &Arc<Member>, call: &Call, locks: &mut [Lock]) {
     let waiters = locks.iter().flat_map(|lock| lock.waiters.iter().enumerate());
     let mut unknown: Vec<(bool, i64)> = waiters
+        // A negative TTL is unknown on this member.
         .filter(|(_, waiter)| waiter.ttl < 0)
         .map(|(place, waiter)| (place > 0, waiter.lease))
         .collect();
@@ -93,7 +94,9 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
 /// binary search. Returns None if that revision is compacted.
 fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option<i64> {
     let range = KeyRange::prefix(&Bytes::from([name, b"/"].concat()));
+    // Whether no older key exists at `revision`. None if that revision cannot be read.
     let holds = |revision| store.all_keys(&range, revision, |key| key.create_revision >= created).ok();
+    // The search keeps a revision at which the key still waits, and one at which it holds the lock.
     let mut waiting = created.max(store.compact_revision());
     let mut holding = current + 1;
     if holds(waiting)? {
@@ -110,6 +113,8 @@ fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option
     (holding <= current).then_some(holding)
 }
 
+/// Describes the key of one session. Its value is read only while `left`, the remaining bytes for values, is
+/// not 0.
 fn waiter(member: &Member, key: Bytes, info: &KeyInfo, left: &mut usize) -> Result<Waiter, ReadError> {
     let ttl = member.lessor().lock().time_to_live(LeaseId(info.lease), member.now());
     let mut value = Bytes::new();

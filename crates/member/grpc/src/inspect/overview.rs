@@ -30,9 +30,13 @@ pub(crate) fn examine_replica(member: &Member) {
     server::standby::report(member, problems::of_replica(member, &overview), revoked);
 }
 
+/// The figures together with their problems. `with_progress` adds each peer's matched index, which needs
+/// Raft's lock.
 fn with_problems(member: &Member, with_progress: bool) -> OverviewResponse {
     let mut overview = figures(member, with_progress);
     overview.problems = problems::of(member, &overview);
+    // `advice` and `blocked_tasks` repeat the problems as plain texts, for clients that do not read
+    // `problems`.
     overview.advice = overview.problems.iter().map(|one| one.text.clone()).collect();
     let tasks =
         overview.problems.iter().filter(|one| one.is(Kind::TaskBlocked) || one.is(Kind::TaskPanicked));
@@ -77,11 +81,13 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
         fence: member.cluster().lineage.fence.clone().map(|fence| Fence {
             replica_id: fence.replica,
             replica_name: fence.name,
+            // A fence is final once the cluster has handed over to the replica.
             is_final: fence.successor.is_some(),
             is_failover: fence.is_failover,
         }),
         history: server::kept_history(member),
         tenants: service::tenants::list(member),
+        // A random number that identifies this run of the process.
         process: member.peers().process(),
         lists_problems: true,
         auth_revision: member.auth().revision(),
@@ -125,6 +131,7 @@ fn peers(member: &Member, with_progress: bool) -> Vec<Peer> {
             is_connected: member.active_since(id).is_some(),
             matched_index: matched(id),
             dial_failure: member.peers().dial_failure(id).unwrap_or_default(),
+            // Whether the peer is the new member that replaces a damaged one in an unfinished repair.
             is_repair_successor: cluster
                 .unfinished_repair()
                 .is_some_and(|(_, repair)| repair.successor == id),

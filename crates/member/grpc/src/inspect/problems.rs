@@ -48,12 +48,16 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     for check in [availability, standby, storage, authentication, credentials, process, history] {
         check(member, overview, &mut found);
     }
+    // Older backups whose data this cluster lacks. `is_own` means that they are known to be this cluster's.
     if let Some(older) = member.scheduled_backups.unrestored() {
         found.add(if older.is_own { Kind::BackupNotRestored } else { Kind::OlderBackups }, Some(older.text));
     }
+    // The forecast is the reason why `--restore-if-empty` would not bring the cluster back.
     found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
     if let Some(other) = controllers::RepairHost::repairs(member).other_member_list() {
+        // While the member lists differ, the member that differs from the rest may be the correct one.
+        // Replacing it is unsafe, so that advice is withdrawn from the other problems.
         problems::advise_no_replacement(&mut found.0);
         let fact = format!(
             "Member {other} and this member have different member lists, so they may disagree about the quorum."
@@ -210,6 +214,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
             .extend(about_tenant(tenant).map(|text| Kind::TenantNearlyFull.with(text).about(&tenant.name)));
     }
     let cluster = member.cluster();
+    // Each enclosing tenant is reported only once.
     let mut named = std::collections::BTreeSet::new();
     for overlap in cluster.tenancy.tenants().overlaps().filter(|overlap| named.insert(&overlap.outer.name)) {
         let user = &overlap.outer.user;
@@ -230,6 +235,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
         found.add(Kind::HistoryNotKept, [format!("--keep-history is not in effect: {}.", history.shortfall)]);
     }
     let sizes = member.store().sizes(&KeyRange::all());
+    // Clients have compacted, and the old versions remain only as kept history.
     let is_kept = member.cluster().tenancy.highest_floor() > member.store().compact_revision();
     if member.config().duties.auto_compaction == AutoCompaction::Off
         && !is_kept
@@ -266,6 +272,7 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
             "Nothing was written since the restore, so the alarm may have come with the restored data.",
         ),
         AlarmType::Corrupt => about_diverged_member(member, alarm.member_id, ", and writes are refused"),
+        // Cairn's own alarm type is not in etcd's enum, and so decodes as `None`.
         AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged
             .with(format!(
                 "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. The \
@@ -292,11 +299,14 @@ fn about_consistency(member: &Member) -> Vec<Problem> {
     if consistency_status.is_diverged {
         return vec![about_diverged_member(member, member.id(), ", so it serves no keys")];
     }
+    // A difference is confirmed if a majority of the voters has the same data, so that the member `id` is the
+    // damaged one.
     let about = |id: &u64| match consistency_status.is_confirmed {
         true => about_diverged_member(member, *id, ""),
         false => {
             let own = name(member, member.id());
             let other = name(member, *id);
+            // The names are sorted, so that both members report the same text.
             let one = (&own).min(&other);
             let other = (&own).max(&other);
             Kind::DataDiffers
@@ -316,6 +326,7 @@ fn about_consistency(member: &Member) -> Vec<Problem> {
 /// but would prevent its automatic repair, so the advice depends on `--auto-repair`.
 fn about_diverged_member(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
+    // The command that removes the member, in backticks.
     let removal = controllers::joining::removal(&member.cluster(), id);
     let by_hand = format!("run {removal}, and add the member again with an empty data directory");
     let problem = Kind::DataDiffers.with(fact).about(name(member, id));

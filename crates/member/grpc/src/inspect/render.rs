@@ -33,14 +33,18 @@ pub(crate) async fn render(
     }
     let reader = Reader::of(member, call, &[Need::Keys(Access::Read, &key, &[])]).map_err(status::of)?;
     let store = member.store().clone();
+    // -1 means that no floor applies to the caller.
     let floor = reader.floor(member).unwrap_or(-1);
     let flow = service::flow::Flow::of(member, call, &key);
     let rendered = read_on_worker(&flow, move || {
+        // The query returns the versions below `before`, the newest first. 0 means no bound.
         let before = if revision > 0 { revision.max(floor) + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;
         // Of the versions up to the caller's floor, a compaction would have left only the last.
         let limit = match found.versions.first().map(|newest| newest.info.mod_revision.main) {
+            // The requested version is below the floor, and a later one has replaced it, so it counts as
+            // compacted.
             Some(newest) if revision > 0 && newest > revision => 0,
             Some(newest) if newest <= floor => 1,
             _ => limit,
@@ -50,9 +54,11 @@ pub(crate) async fn render(
             version.and_then(|version| version.record.as_ref()).map(|record| record.decode().value)
         };
         let show = Show { secrets: show_secrets, managed_fields: show_managed_fields };
+        // Version 1 is the previous one, and version 0 the requested one.
         Ok(kubernetes::render_pair(&value(1).unwrap_or_default(), &value(0).unwrap_or_default(), show))
     });
     let rendered = rendered.await?.map_err(status::store)?;
+    // The user's permissions may have changed during the read.
     reader.check_again(member).map_err(status::of)?;
     let has_secrets = rendered.iter().flatten().any(|side| side.has_secrets);
     let [previous_yaml, yaml] =

@@ -34,12 +34,15 @@ pub(super) fn of(member: &Member) -> SettingsResponse {
     settings
         .retain(|one| !member.replication.is_replica() || !MEMBER_ONLY_FLAGS.contains(&one.name.as_str()));
     for setting in &mut settings {
+        // A setting lists each value with the processes that have it. Here there is only this process's
+        // value.
         let Some(own) = setting.values.first_mut() else { continue };
         own.processes = vec![duties.name.clone()];
         own.value = match setting.name.as_str() {
             "name" => duties.name.clone(),
             "data-dir" => config.data_dir.display().to_string(),
             "wal-dir" => config.wal_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default(),
+            // `shown` hides a value that contains a secret.
             "advertise-client-urls" => api::secrets::shown("", &duties.client_urls.join(",")).to_owned(),
             "initial-advertise-peer-urls" => api::secrets::shown("", &duties.peer_urls.join(",")).to_owned(),
             "auto-promote" => duties.auto_promote.to_string(),

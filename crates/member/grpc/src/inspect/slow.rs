@@ -21,10 +21,13 @@ pub(crate) async fn slow(
         server::report(member, move |member| observers.history.report(member, &observers.load, &request))
             .await;
     let header = Some(member.header(0));
+    // `explain` merges reports and derives the causes. Its second argument lists the processes without a
+    // report.
     if !request.whole_cluster {
         return Ok(SlowResponse { header, ..explain([own], Vec::new(), request.request_limit()) });
     }
     let Gathered { reports, missing } = cluster::gather_reports(member, call, SLOW, &request, own).await;
     let all = explain(reports.into_iter().map(|(_, report)| report), missing, request.request_limit());
+    // For the whole cluster, the raw measurements of the processes are left out.
     Ok(SlowResponse { header, processes: Vec::new(), ..all })
 }

@@ -23,6 +23,7 @@ pub(super) fn top(member: &Member, load: &Load, request: &TopRequest) -> Result<
     let load::Top { seconds, rows, total } = load.top(by, &request.prefix, limit(request));
     let named = |(name, counted): (Vec<u8>, Row)| {
         let row = row(load::shown(by, &name), counted);
+        // A key is also sent as bytes, because its displayed name may be lossy.
         if by == By::Key { TopRow { key: name.into(), ..row } } else { row }
     };
     Ok(TopResponse {
@@ -40,6 +41,8 @@ pub(super) fn limit(request: &TopRequest) -> usize {
     if request.limit == 0 { ROWS } else { request.limit as usize }
 }
 
+/// Converts a row to its message. `error` is the most calls that the counts may lack, since they are
+/// approximate.
 fn row(name: String, Row { counts, error }: Row) -> TopRow {
     TopRow {
         name,

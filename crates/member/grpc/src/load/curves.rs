@@ -39,12 +39,13 @@ impl Curves {
 
     /// Ends a slice. Every second slice completes a point.
     pub(super) fn end_step(&mut self, mut counts: Counts, mut took: Duration, time: i64, db_size: u64) {
-        let Some((before, long)) = self.first.take() else {
+        // The counts and the duration of the point's first slice.
+        let Some((before, first_duration)) = self.first.take() else {
             self.first = Some((counts, took));
             return;
         };
         counts += before;
-        took += long;
+        took += first_duration;
         if self.points.len() == POINTS {
             self.points.pop_front();
         }

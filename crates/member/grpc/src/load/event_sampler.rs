@@ -20,6 +20,7 @@ struct Sampler {
     gap: usize,
     /// The events that the next sample stands for: itself, and those since the last sample.
     weight: u64,
+    /// The number of samples in this slice so far.
     samples: u32,
 }
 
@@ -43,6 +44,7 @@ pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usiz
         let random =
             u64::from(sampler.samples.wrapping_mul(0x9e37_79b9).rotate_left(13).wrapping_mul(0x85eb_ca6b));
         let mean_gap = u64::from(sampler.samples.saturating_sub(EXACT_EVENTS) / SAMPLES_PER_STEP);
+        // Scales the 32 random bits to a gap between 0 and twice the mean.
         sampler.weight = 1 + ((random * (2 * mean_gap + 1)) >> 32);
         sampler.gap = sampler.weight as usize - 1;
     }

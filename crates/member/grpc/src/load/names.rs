@@ -41,11 +41,12 @@ pub(crate) enum By {
 /// colour
 /// ```
 pub(crate) fn folder(key: &[u8]) -> &[u8] {
-    let names = if key.first() == Some(&b'/') { 3 } else { 2 };
+    // A leading slash ends no segment, so such a key needs a third slash.
+    let slashes_to_keep = if key.first() == Some(&b'/') { 3 } else { 2 };
     let key = &key[..key.len().min(NAME_BYTES)];
     let mut ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
     let mut end = 0;
-    for _ in 0..names {
+    for _ in 0..slashes_to_keep {
         end = ends.next().unwrap_or(end);
     }
     if end == 0 {

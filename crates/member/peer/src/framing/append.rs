@@ -21,7 +21,7 @@ const ENTRIES: u8 = 1;
 const APPEND: u8 = 2;
 
 /// The most entries for which memory is allocated before they are decoded.
-const MOST_AT_ONCE: usize = 4096;
+const MAX_PREALLOCATED_ENTRIES: usize = 4096;
 
 pub(super) fn put_heartbeat(out: &mut BytesMut) {
     out.put_u8(HEARTBEAT);
@@ -45,6 +45,7 @@ impl AppendEncoder {
                 out.put_u8(ENTRIES);
                 out.put_u64(entries.len() as u64);
                 for entry in entries {
+                    // The encoded fields of the entry, up to its data.
                     let head = entry_head(entry);
                     out.put_u64((head.len() + entry.data.len()) as u64);
                     out.put_slice(&head);
@@ -79,7 +80,7 @@ pub(crate) struct AppendDecoder {
     index: Index,
     /// Where the scan of an incomplete `01` frame resumes: the number of entries left, and the offset of the
     /// next one.
-    walked: Option<(u64, usize)>,
+    scan_position: Option<(u64, usize)>,
 }
 
 impl AppendDecoder {
@@ -89,10 +90,12 @@ impl AppendDecoder {
             remote: NodeId(remote),
             term: Term(0),
             index: Index(0),
-            walked: None,
+            scan_position: None,
         }
     }
 
+    /// Finds the length of the first frame in `bytes`, or how many bytes are needed to continue. A frame's
+    /// type and its first number occupy 9 bytes.
     pub(crate) fn scan(&mut self, bytes: &[u8]) -> Result<Scan, Broken> {
         let Some(&kind) = bytes.first() else { return Ok(Scan::Need(1)) };
         let end = match kind {
@@ -110,9 +113,10 @@ impl AppendDecoder {
         Ok(if bytes.len() >= end { Scan::Whole(end) } else { Scan::Need(end) })
     }
 
+    /// As [`Self::scan`], for a `01` frame, whose length is known only after the lengths of all its entries.
     fn scan_entries(&mut self, bytes: &[u8]) -> Result<Scan, Broken> {
-        let (mut left, mut at) = match self.walked.take() {
-            Some(walked) => walked,
+        let (mut left, mut at) = match self.scan_position.take() {
+            Some(scan_position) => scan_position,
             None => {
                 let Some(count) = number_at(bytes, 1) else { return Ok(Scan::Need(9)) };
                 // Each entry occupies at least eight bytes, for its length.
@@ -124,7 +128,7 @@ impl AppendDecoder {
         };
         while left > 0 {
             let Some(length) = number_at(bytes, at) else {
-                self.walked = Some((left, at));
+                self.scan_position = Some((left, at));
                 return Ok(Scan::Need(at + 8));
             };
             let end = (at as u64 + 8).saturating_add(length);
@@ -136,12 +140,13 @@ impl AppendDecoder {
         }
         let end = at + 8;
         if bytes.len() < end {
-            self.walked = Some((0, at));
+            self.scan_position = Some((0, at));
             return Ok(Scan::Need(end));
         }
         Ok(Scan::Whole(end))
     }
 
+    /// Decodes a frame that [`Self::scan`] has found complete.
     pub(crate) fn read(&mut self, mut frame: Bytes) -> Result<Received, Broken> {
         match frame.get_u8() {
             HEARTBEAT => Ok(Received::Heartbeat),
@@ -163,7 +168,7 @@ impl AppendDecoder {
         if term.0 == 0 {
             return Err(senseless("entries arrived before the stream's first full append message"));
         }
-        let mut entries = Vec::with_capacity(count.min(MOST_AT_ONCE));
+        let mut entries = Vec::with_capacity(count.min(MAX_PREALLOCATED_ENTRIES));
         for _ in 0..count {
             let length = frame.get_u64() as usize;
             let entry = Entry::decode(&frame.split_to(length)).map_err(Broken::Frame)?;
@@ -187,6 +192,7 @@ impl AppendDecoder {
     }
 }
 
+/// The error for a frame that can be parsed, but has impossible contents.
 fn senseless(what: &'static str) -> Broken {
     Broken::Frame(DecodeError::Senseless(what))
 }

@@ -18,6 +18,7 @@ pub(crate) fn put_framed(out: &mut BytesMut, message: &Message) {
 /// Appends the heartbeat of an idle stream: a `MsgHeartbeat` without a sender or a receiver.
 pub(super) fn put_heartbeat(out: &mut BytesMut) {
     out.put_u64(2);
+    // Protobuf field 1, the message type, with the value 8 for `MsgHeartbeat`.
     out.put_slice(&[1 << 3, 8]);
 }
 
@@ -38,6 +39,7 @@ impl MessageDecoder {
         frame.advance(8);
         match Message::decode(&frame) {
             Ok(message) => Ok(Received::Message(message)),
+            // The codec reports the heartbeat of an idle stream as this error.
             Err(DecodeError::Idle) => Ok(Received::Heartbeat),
             Err(error @ DecodeError::Malformed) => Err(Broken::Frame(error)),
             Err(refused) => Ok(Received::Refused(refused)),

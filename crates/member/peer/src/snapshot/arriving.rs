@@ -15,6 +15,7 @@ pub struct Arriving {
     /// [`Database::live_bytes`](crate::Database::live_bytes), or 0 from etcd, which does not announce the
     /// size.
     pub live_bytes: u64,
+    /// The pieces of the database. `None` marks its verified end.
     pieces: mpsc::Receiver<Option<Bytes>>,
     /// The rest of the current piece; `None` at the end.
     rest: Option<Bytes>,

@@ -48,25 +48,25 @@ impl Drop for Transfer<'_> {
 /// reached, or that does not support the query, such as etcd, denies nothing.
 pub(super) async fn is_denied(hub: &Hub, link: &Link, index: u64) -> bool {
     let limit = hub.settings.dial_timeout + hub.settings.read_timeout;
-    let response = timeout(limit, ask(hub, link, index)).await;
+    let response = timeout(limit, query_sender(hub, link, index)).await;
     response.is_ok_and(|response| response.is_some_and(|is_sending| !is_sending))
 }
 
 /// Whether the peer is sending the snapshot at `index`, or None without a clear response.
-async fn ask(hub: &Hub, link: &Link, index: u64) -> Option<bool> {
+async fn query_sender(hub: &Hub, link: &Link, index: u64) -> Option<bool> {
     let address = link.address()?;
     let settings = &hub.settings;
     let connected = Requests::connect(&address, settings.credentials(), settings.limits()).await;
     let (mut requests, driver) = connected.ok()?;
     let path = format!("{}{}/{}", paths::SENDING, id_text(settings.id), id_text(index));
     let headers = identity::introduction(settings);
-    let question = requests.send(Method::GET, &path, headers, Content::Whole(Bytes::new()));
-    let response = drive_with(driver, question).await.ok()?;
+    let query = requests.send(Method::GET, &path, headers, Content::Whole(Bytes::new()));
+    let response = drive_with(driver, query).await.ok()?;
     // Another member may have this address by now.
-    let is_asked = identity::text(response.headers(), &FROM) == id_text(link.id);
+    let is_from_sender = identity::text(response.headers(), &FROM) == id_text(link.id);
     match response.status() {
-        StatusCode::NO_CONTENT if is_asked => Some(true),
-        StatusCode::CONFLICT if is_asked => Some(false),
+        StatusCode::NO_CONTENT if is_from_sender => Some(true),
+        StatusCode::CONFLICT if is_from_sender => Some(false),
         _ => None,
     }
 }

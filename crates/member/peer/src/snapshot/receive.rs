@@ -68,6 +68,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let bad = |why: &str| (StatusCode::BAD_REQUEST, why.to_owned());
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
     let live_bytes = identity::text(request.headers(), &identity::DATABASE_LIVE).parse().unwrap_or(0);
+    // For a signed request, the running signature of the body, which is checked at its end.
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
     let mut source = Source::new(request.into_body(), hub.settings.read_timeout);
     source.seal = seal;
@@ -103,6 +104,7 @@ async fn store(
 ) -> Result<(), Refusal> {
     let from = message.from.0;
     let link = hub.link(from);
+    // The counts for an unknown sender are discarded.
     let unknown = Counters::default();
     let counters = link.as_ref().map_or(&unknown, |link| &link.counters);
     let _under_way = UnderWay::new(&counters.snapshots_receiving);
@@ -190,6 +192,7 @@ fn checksum_in(trailers: &HeaderMap) -> io::Result<Option<u32>> {
     }
 }
 
+/// Reads the Raft message that precedes the database: its length in eight bytes, and its encoding.
 async fn read_message<B: HttpBody<Data = Bytes> + Unpin>(
     source: &mut Source<B>,
     budget: &Budget,
@@ -260,15 +263,20 @@ async fn save(
         let mut body = body;
         let _ = done.send(write_file(&directory, index, &mut body));
     })?;
-    let mut seen = 0;
-    let delivered = deliver(&delivery, source, |piece| seen = crc32c::crc32c_append(seen, piece)).await;
+    let mut computed_checksum = 0;
+    let delivered = deliver(&delivery, source, |piece| {
+        computed_checksum = crc32c::crc32c_append(computed_checksum, piece)
+    })
+    .await;
     let verified = delivered.and_then(|_| match checksum_in(&source.trailers)? {
-        Some(checksum) if checksum != seen => Err(io::Error::new(
+        Some(checksum) if checksum != computed_checksum => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the checksum of the received snapshot does not match",
         )),
         _ => Ok(()),
     });
+    // The writer can have a result this early only if it has failed, which is then the cause of any other
+    // error.
     if let Ok(failure) = written.try_recv() {
         return failure;
     }
@@ -285,6 +293,7 @@ fn write_file(directory: &Path, index: u64, body: &mut Arriving) -> io::Result<S
     let number = TRANSFERS.fetch_add(1, Ordering::Relaxed);
     let temporary = Temporary(directory.join(format!("{index:016x}.{number}{PARTIAL}")));
     let mut writer = BufWriter::with_capacity(PIECE, SpaceGuard::new(fs::File::create_new(&temporary.0)?));
+    // Fails at once if the disk has no room for the announced size.
     writer.get_ref().check_room(body.live_bytes)?;
     let mut bytes = 0;
     let mut syncing = Duration::ZERO;
@@ -353,8 +362,8 @@ where
 
     /// Checks the signature in the trailers, at the end of the body.
     fn check_signature(&mut self) -> io::Result<()> {
-        let is_right = self.seal.take().is_none_or(|seal| seal.matches(&self.trailers));
-        if is_right {
+        let is_valid = self.seal.take().is_none_or(|seal| seal.matches(&self.trailers));
+        if is_valid {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::InvalidData, "the signature of the received snapshot is invalid"))

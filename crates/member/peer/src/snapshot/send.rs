@@ -65,11 +65,13 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
         raft::Body::Snapshot(snapshot) => snapshot.meta.index.0,
         _ => return Err(TransferError::NotASnapshot),
     };
+    // Until this is dropped, the member confirms the transfer if the receiver asks whether it is genuine.
     let _transfer = hub.sending.begin(link.id, index);
     let start = Instant::now();
     let address = link.address().ok_or(TransferError::NoPeerUrl)?;
     let failed = |error| {
         count(&counters.snapshot_send_failures, 1);
+        // The next attempt uses the peer's next address.
         link.failed_at(&address);
         Err(error)
     };
@@ -117,6 +119,7 @@ async fn post(
     let limits = (settings.dial_timeout, settings.write_timeout + super::extra_timeout(length));
     let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
+    // A signed request fails if another member has this address by now.
     requests.expect(Some(message.to.0));
     let response = async {
         let body = Content::Database(Box::new(body));
@@ -127,7 +130,8 @@ async fn post(
         let text = text.map_err(|error| error.to_string())?.to_bytes();
         Ok((post_outcome(status, &text), bytes))
     };
-    // The transfer may take any time: the connection itself fails if the peer reads nothing.
+    // The time limit starts only when the body is sent and dropped. Before that, the connection itself fails
+    // if the peer reads nothing.
     let is_late = async {
         let _ = sent.await;
         tokio::time::sleep(RECEIPT_TIMEOUT + Duration::from_secs(length >> 20)).await;
@@ -140,8 +144,10 @@ async fn post(
 
 /// The body of the request: the message, the database, and as trailers its checksum and the signature of all.
 pub(crate) struct Sent {
+    /// The framed Raft message, until it is sent.
     head: Option<Bytes>,
     pieces: mpsc::Receiver<io::Result<Bytes>>,
+    /// The bytes of the database that are not sent yet.
     left: u64,
     /// The checksum of the pieces so far; `None` once the trailer was sent.
     checksum: Option<u32>,
@@ -152,6 +158,7 @@ pub(crate) struct Sent {
 }
 
 impl Sent {
+    /// Adds bytes to the running signature, and wraps them in a frame.
     fn sealed(&mut self, bytes: Bytes) -> Frame<Bytes> {
         if let Some(seal) = &mut self.seal {
             seal.update(&bytes);

@@ -65,6 +65,7 @@ pub(crate) fn concerns(op: Op) -> bool {
     )
 }
 
+/// Logs the request if it changes a user.
 fn user(auth: &Auth, request: &InternalRaftRequest) {
     let roles = |name: &str| auth.read(|store| store.user_roles(name)).unwrap_or_default();
     if let Some(add) = &request.auth_user_add {
@@ -83,6 +84,8 @@ fn user(auth: &Auth, request: &InternalRaftRequest) {
         );
     } else if let Some(revoke) = &request.auth_user_revoke_role {
         let remaining = roles(&revoke.name);
+        // The role is already revoked, so the old list is rebuilt by inserting the role at its sorted
+        // position.
         let mut before = remaining.clone();
         before.insert(before.partition_point(|role| *role < revoke.role), revoke.role.clone());
         tracing::info!(
@@ -95,6 +98,7 @@ fn user(auth: &Auth, request: &InternalRaftRequest) {
     }
 }
 
+/// Logs the request if it changes a role.
 fn role(request: &InternalRaftRequest) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if let Some(add) = &request.auth_role_add {

@@ -22,6 +22,7 @@ const MAX_WAITING: usize = 1_024;
 /// and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one runs anyway,
 /// so that no job waits forever.
 const CROWDED_QUEUE: usize = 8;
+/// In a crowded queue, one in this many jobs is the oldest one.
 const OLDEST_EVERY: usize = 16;
 
 /// The valid costs of bcrypt.
@@ -59,7 +60,9 @@ struct QueueState {
     counts: BTreeMap<Client, usize>,
     /// The number of completed jobs.
     completed: usize,
+    /// The number of threads that were started.
     running: usize,
+    /// The number of threads that wait for a job.
     idle: usize,
     closed: bool,
 }
@@ -141,8 +144,9 @@ impl Passwords {
     }
 
     /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. So that the
-    /// duration reveals nothing, each comparison lasts as long as that of the most expensive hash. Its cost
-    /// is the higher of `costliest` and the configured cost.
+    /// duration reveals nothing, each comparison lasts as long as that of the most expensive hash. That
+    /// hash's cost is the higher of the configured cost and `costliest`, the highest cost among the stored
+    /// hashes.
     ///
     /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted
     /// at once, a client could guess for free, by canceling every login that has to wait.

@@ -70,8 +70,8 @@ impl PasswordSetup {
     }
 
     /// Whether this process was added to an existing cluster. Most initial members are recognized by their
-    /// IDs. Any other process counts as added, unless its files record that it created the cluster and none
-    /// of its flags makes it join one.
+    /// IDs (`has_initial_ids`, from [`is_initial_member`]). Any other process counts as added, unless its
+    /// files record that it created the cluster and none of its flags makes it join one.
     fn was_added(self, has_initial_ids: bool, created_cluster: bool) -> bool {
         !has_initial_ids && (self.has_join || self.joins_otherwise || !created_cluster)
     }
@@ -153,6 +153,7 @@ pub fn is_port_unprotected(member: &Member) -> bool {
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all
 /// members may do this at once.
+///\n/// The member must accept no clients until this function has returned.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
     if effect(member) == Some(Effect::EnableAuthentication)
         && password.effect(member, true) != Effect::EnableAuthentication
@@ -181,6 +182,7 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
                 "cannot enable authentication with the root password yet; retrying, and accepting no clients \
                  until that succeeds"
             );
+            // `cairn status` lists this task as blocked, until the report without an error below clears that.
             waits::report(member, Work::Authentication, Some(&error));
         }
         tokio::time::sleep(member.config().duties.heartbeat).await;

@@ -26,6 +26,7 @@ pub(crate) fn run(member: &Member, archive: &Archive, route: &Route, runtime: &H
     match &result {
         Err(Error::Skipped(reason)) => member.jobs().skip(Job::Drill, reason.clone()),
         Ok(()) => member.jobs().completed(Job::Drill),
+        // The drill has run and failed, so it no longer counts as skipped. The caller reports the failure.
         Err(_) => member.jobs().not_due(Job::Drill),
     }
     result
@@ -35,6 +36,7 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
     check_start(member, Job::Drill, needs(member, route)).map_err(Error::Skipped)?;
     let dir = member.config().dir().drill();
     fs::create_dir_all(&dir).map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
+    // The restore calls this check repeatedly, with the memory that it needs, and stops if the check fails.
     let check = |memory| check_room(member, Needs { memory, disk: DISK_STEP });
     let expected = controllers::backups::expected_hash(member.store(), route);
     let restored = runtime.block_on(backup::replay_for_drill(archive, route, &dir, Budget::Shared(&check)));
@@ -49,9 +51,13 @@ fn needs(member: &Member, route: &Route) -> Needs {
     let leases = member.lessor().lock().len();
     // The restored store starts at the size of the full backup, and reaches that of the member's store. Both
     // sizes get a margin.
-    let first = (route.full.size / 4).saturating_mul(5);
-    let last = member.backend().size_in_use() / 2 * 3;
-    Needs { memory: backup::drill_memory(route, versions, leases), disk: first.max(last).max(DISK_STEP) }
+    // The margins are 25% and 50%.
+    let initial_bytes = (route.full.size / 4).saturating_mul(5);
+    let final_bytes = member.backend().size_in_use() / 2 * 3;
+    Needs {
+        memory: backup::drill_memory(route, versions, leases),
+        disk: initial_bytes.max(final_bytes).max(DISK_STEP),
+    }
 }
 
 /// Removes the drill's files, and frees their space in steps. If that fails, the member's next start removes

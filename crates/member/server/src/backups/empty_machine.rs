@@ -27,12 +27,15 @@ impl EmptyMachine<'_> {
         EmptyMachine { config, peers: PeerClient::of(config) }
     }
 
+    /// A text that identifies the location at `--backup-url`. A hold applies only to the location that it
+    /// names.
     fn store(&self) -> String {
         self.config.backup.as_ref().map(|backups| format!("{:?}", backups.to)).unwrap_or_default()
     }
 }
 
 impl backup::EmptyMachine for EmptyMachine<'_> {
+    /// Whether this machine, or another machine of its `--join`, has the name or a peer URL of `member`.
     fn replaces(&self, member: &Member) -> bool {
         let own = &self.config.duties;
         own.initial_cluster.contains_key(&member.name)
@@ -45,9 +48,12 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
     }
 
     async fn objection(&self) -> Option<String> {
+        // Only the first machine of `--join` restores, so the first URL is this machine's own.
         for url in self.config.duties.join.iter().skip(1) {
             let objection = match probe(&self.peers, url).await {
+                // An applicant is another machine without data that waits for a cluster.
                 Probe::Applicant(other) => other.objection,
+                // A member whose cluster has never served clients has no data that could be lost.
                 Probe::Member(known) if !known.has_served() => None,
                 _ => Some(
                     "is no longer waiting with an empty data directory (it may have stopped, or started a \

@@ -20,12 +20,15 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 /// The WALs of the other members.
 #[derive(Default)]
 pub(super) struct PeerLogs {
-    /// The term and the time of the first request that got no response. A later read with a result clears it.
+    /// The Raft term and the time at which a peer first failed to respond. It is cleared when a peer sends
+    /// entries, when all peers respond, or when the term changes.
     silent_since: Mutex<Option<(u64, Duration)>>,
 }
 
 impl PeerLogs {
-    /// See [`backup::Source::read_log_of_peers`].
+    /// Returns the term of the entry `after` and the committed entries that follow it, at most up to `upto`,
+    /// from the first peer that has them. Returns None if no peer has them. If a peer does not respond, it
+    /// returns an error for up to [`MAX_WAIT`], so that the caller retries.
     pub(super) async fn read(
         &self,
         member: &Member,

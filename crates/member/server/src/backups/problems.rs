@@ -9,9 +9,10 @@ use backup::{Schedule, Status, time_text};
 
 use crate::member::Member;
 
-/// The seconds by which an increment may be late before that is a problem. `DRILL_LATE` is the limit for a
-/// drill.
+/// The seconds by which an increment may be late before that is a problem. The delay counts from the end of
+/// the interval between increments.
 const BACKUP_LATE: i64 = 600;
+/// The seconds by which a drill may be late before that is a problem.
 const DRILL_LATE: i64 = 7_200;
 
 /// The current problems of the backups. Only the leader writes backups, so other members report none.
@@ -22,6 +23,7 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
     let elected = now.saturating_sub_unsigned(member.recent.tenure(member.now()).as_secs());
     let status = member.scheduled_backups.status();
     let plan = &backups.plan;
+    // A source cluster is one from whose backups this cluster was restored. It is a problem if it still runs.
     let source_clusters = member.scheduled_backups.control.source_clusters().into_iter().map(|source| {
         let fact = source.describe(member.cluster_id());
         let step = format!(
@@ -75,6 +77,7 @@ fn status_problems(
             "The backups have a gap: {gaps} cannot be restored. This is reported until the retention would \
              have deleted these revisions."
         );
+        // `by_setting` adds a hint on where to change flags.
         found.push(Kind::BackupGap.advise(text).by_setting());
     }
     found

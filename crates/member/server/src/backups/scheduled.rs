@@ -42,9 +42,13 @@ const CHECK_INTERVALS: [Duration; 3] =
 /// What the member shares with its backup thread.
 #[derive(Default)]
 pub struct ScheduledBackups {
+    /// The status of the backup writer, and the commands to it.
     pub(crate) control: Control,
+    /// The backup thread's read rounds and proposals, which a shard runs for it.
     pub(crate) quorum: QuorumRequests,
+    /// Older backups at `--backup-url` whose data this cluster lacks, because it has started empty.
     unrestored: parking_lot::Mutex<Option<Unrestored>>,
+    /// Why `--restore-if-empty` would not restore this cluster from the backups as they are now.
     forecast: parking_lot::Mutex<Option<String>>,
 }
 
@@ -56,6 +60,7 @@ impl ScheduledBackups {
 
     /// The leader's finding that the cluster has started empty, although `--backup-url` has older backups.
     pub fn unrestored(&self) -> Option<Unrestored> {
+        // Only a member that writes backups has a timeline, so other members return None.
         self.status().timeline.and(self.unrestored.lock().clone())
     }
 
@@ -97,6 +102,7 @@ pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
                 );
                 return control.fail(&format!("the backup thread has stopped: {error}"));
             }
+            // After a panic the writer restarts with a delay, unless the member begins to stop meanwhile.
             Err(delay) => {
                 control.fail("the backup thread has panicked");
                 if wait(async { timeout(delay, control.winding_down()).await.is_err() }) != Some(true) {
@@ -115,6 +121,8 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
     let Origin { parent, state, failover, .. } = member.identity.at_start.identity.origin.clone();
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
+    // `state` names the restored or promoted state. Without one, the cluster began empty, perhaps by
+    // accident.
     let may_be_empty = state.is_none() && !member.config().allow_empty_start;
     // A directory that was converted from etcd may have been restored by etcd's tools, which leave no record
     // of that.
@@ -124,6 +132,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         is_restored: state.is_some() && failover.is_none() && handover.is_none(),
         is_forced: member.config().duties.force_new_cluster,
         handover,
+        // No operator has chosen the state with which the cluster began.
         is_unchosen: may_be_empty
             && handover.is_none()
             && !member.config().duties.force_new_cluster
@@ -161,6 +170,7 @@ async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: b
     let restores = member.config().restore_if_empty;
     let [first, with_warning, without] = CHECK_INTERVALS;
     let mut backoff = Backoff::new(first, without);
+    // True until a check shows that there are no older backups whose data this cluster lacks.
     let mut may_lack_older = true;
     while may_lack_older || restores {
         let backup::Status { timeline: Some(own), newest: Some(_), .. } = shared.status() else {
@@ -188,6 +198,7 @@ async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: b
                 );
             }
         }
+        // Unrestored backups are critical if they are known to be this cluster's own.
         let longest = if shared.unrestored().is_some_and(|found| found.is_own) {
             first
         } else if may_lack_older || shared.forecast.lock().is_some() {
@@ -200,7 +211,8 @@ async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: b
     std::future::pending().await
 }
 
-/// See [`backups::wind_down`].
+/// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload
+/// once it has closed its connections.
 pub(crate) fn wind_down(member: &Member) {
     if member.config().backup.is_some() {
         wait(backups::wind_down(member, &member.scheduled_backups.control));
@@ -284,6 +296,7 @@ fn job_of(job: backup::Job) -> Job {
     }
 }
 
+/// This member as the source of the data that the backup writer saves.
 struct ThisMember {
     member: Arc<Member>,
     reader: LogReader,

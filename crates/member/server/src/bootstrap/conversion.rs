@@ -15,6 +15,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Converts the data directory, which is etcd's.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     let dirs = config.dir();
+    // RKE2 and Gardener parse etcd's files, so their directories are converted only with the operator's
+    // consent.
     super::supervisors::check_consent(&dirs)?;
     tracing::info!(
         "data-dir" = %config.data_dir.display(),
@@ -42,8 +44,9 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         );
         migrate::convert_lone_database(&dirs, &initial_member(config), &mut progress)
     } else {
-        let drops = config.v2_deprecation.iter().any(|stage| stage != "write-only");
-        let v2_keys = if drops { V2Keys::Drop } else { V2Keys::Refuse };
+        // Any stage of `--v2-deprecation` but `write-only` allows the keys of etcd's v2 API to be dropped.
+        let drops_v2_keys = config.v2_deprecation.iter().any(|stage| stage != "write-only");
+        let v2_keys = if drops_v2_keys { V2Keys::Drop } else { V2Keys::Refuse };
         migrate::convert_from_etcd(&dirs, v2_keys, config.duties.max_learners, &mut progress)
     };
     let converted = converted?;

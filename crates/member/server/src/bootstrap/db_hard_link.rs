@@ -12,19 +12,22 @@ use migrate::etcd_folders;
 use super::{StartError, file_time};
 use crate::config::Config;
 
-/// Creates or repairs the hard link, if the member needs one. `holder` is what was at that path before the
-/// database was opened. A failure is only logged, since a member can run without the link.
-pub(super) fn keep(config: &Config, state: &MemberState, holder: DbHardLink) {
+/// Creates or repairs the hard link, if the member needs one. `found_at_path` is what was at that path before
+/// the database was opened. A failure is only logged, since a member can run without the link.
+pub(super) fn keep(config: &Config, state: &MemberState, found_at_path: DbHardLink) {
     let dir = config.dir();
-    let is_wanted = holder != DbHardLink::Missing
+    let is_wanted = found_at_path != DbHardLink::Missing
         || config.is_named_etcd
         || state.deployment.has_db_hard_link
+        // A conversion has left a directory with etcd's old files.
         || dir.converted().is_ok_and(|kept| !kept.is_empty());
-    if !is_wanted || holder == DbHardLink::Foreign && !migrate::is_unused(&dir) {
+    // A foreign file is one that Cairn has not written. It is replaced only if it is the database of an etcd
+    // that has never applied an entry.
+    if !is_wanted || found_at_path == DbHardLink::Foreign && !migrate::is_unused(&dir) {
         return;
     }
     let link = || {
-        if holder == DbHardLink::OtherDatabase {
+        if found_at_path == DbHardLink::OtherDatabase {
             let kept = dir.set_db_hard_link_aside(&backup::unix_time().to_string())?;
             tracing::warn!(
                 path = %kept.display(),

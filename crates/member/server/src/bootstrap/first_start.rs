@@ -98,6 +98,7 @@ pub fn initial_members(
     Ok(members)
 }
 
+/// The sorted peer URLs of all members except the one called `name`.
 fn others_urls<'a>(members: impl IntoIterator<Item = &'a Member>, name: &str) -> Vec<String> {
     let others = members.into_iter().filter(|member| member.name != name);
     let mut urls: Vec<String> = others.flat_map(|member| member.peer_urls.iter().cloned()).collect();
@@ -147,6 +148,7 @@ fn already_bootstrapped(config: &Config, id: u64) -> String {
     )
 }
 
+/// Whether member `id` has run before. A member publishes its client URLs at its first start.
 fn was_started(members: &[Member], id: u64) -> bool {
     members.iter().any(|member| member.id == id && !member.client_urls.is_empty())
 }
@@ -220,6 +222,7 @@ fn find_own_id(named: &BTreeMap<u64, Member>, known: &[Member], name: &str) -> R
     own.ok_or_else(|| format!("couldn't find local name {name:?} among the members of the cluster"))
 }
 
+/// Formats a cluster and its members for an error message.
 fn show(known: &ClusterInfo) -> String {
     let member =
         |member: &Member| format!("{:x} {:?} [{}]", member.id, member.name, member.peer_urls.join(" "));

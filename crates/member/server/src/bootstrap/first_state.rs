@@ -26,9 +26,13 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
         |response: &Description| response.cluster_info.members.iter().any(|other| other.id == start.id);
     let current = responses.into_iter().flatten().filter(lists_this_member);
     let origin =
+        // Only the origin of a restored or promoted cluster has a `state`. The default origin means an empty
+        // start.
         current.map(|response| response.origin).find(|origin| origin.state.is_some()).unwrap_or_default();
     config.dir().update(|state| {
         state.identity.origin = origin;
+        // The first log has one entry for each initial member, so this is true for one of several initial
+        // members.
         state.identity.began_empty = start.entries.len() > 1;
     })
 }
@@ -37,6 +41,8 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
 /// written to the member's log.
 pub(super) fn directory_ids(config: &Config, state: &MemberState, is_new: bool) -> DirectoryIds {
     let is_forced = config.duties.force_new_cluster && !is_new;
+    // A restore has stored a random number, from which the directory ID is then derived. A forced start draws
+    // a new number.
     let restored = state.identity.log_id.filter(|_| !is_forced);
     let number = restored.unwrap_or_else(crate::run::random);
     open_directory_ids(&config.dir(), state, number, is_new || restored.is_some(), is_forced)

@@ -27,6 +27,7 @@ const INSPECTION_ADVICE: &str = "To only read this data with its history, start 
 /// on none of the member's peer ports. Such a copy must show its data as they are, with their history, so its
 /// revision is not raised. That happens only if the copy later runs as the member.
 fn is_inspecting_copy(config: &Config, members: &Members) -> bool {
+    // `members.own` has the peer URLs that the member list has for this member.
     let default = ControllerSettings::default().peer_urls;
     let is_usual =
         |port: &u16| members.own.iter().chain(&default).any(|url| url.ends_with(&format!(":{port}")));
@@ -64,6 +65,8 @@ async fn force(
     let state = dir.state()?;
     let failed = |error| startup_error(config, error);
     let refused = |why| StartError::Cluster(format!("refusing --force-new-cluster: {why}"));
+    // The tail is the end of this member's log, which is compared with the logs of the survivors: the
+    // backups, members and replicas that respond.
     let mut tail = Tail::of(backend, stored).map_err(failed)?;
     let cluster = stored.shared.cluster.get();
     let members = Members::of(stored);
@@ -79,6 +82,7 @@ async fn force(
         let facts = forced::facts(&config.duties, &state, stored);
         let backups = Reader::new(config.backup.as_ref(), stored.cluster_id, &cluster.backups);
         let timelines = backups.for_start(facts.needs_backups() && !config.ignore_unreadable_backups).await;
+        // The peer URLs of the standbys that have reported to this cluster.
         let standbys = state.peers.standbys.unwrap_or_default().reported.into_keys().collect();
         let mut member_urls = BTreeSet::from_iter(members.others.into_values().flatten());
         // If this directory is a copy, the real member may still run at its own address, and may have written
@@ -86,6 +90,8 @@ async fn force(
         if !member_urls.is_empty() || !timelines.is_empty() {
             member_urls.extend(members.own);
         }
+        // This process's own URLs are queried only if it responds there. Otherwise the request would wait for
+        // its timeout.
         member_urls.retain(|url| is_responding || !config.duties.peer_urls.contains(url));
         let incarnation = cluster.lineage.incarnation;
         let search = Search { config, id: stored.id, cluster_id: stored.cluster_id, incarnation };
@@ -95,6 +101,7 @@ async fn force(
     let forced = forced::force((&config.duties, &dir), (backend, stored), &mut tail, &found, incarnation);
     let compared = forced.await.map_err(failed)?;
     survivors::report(&found, &compared, stored.shared.store.current_revision());
+    // `ahead` is the most advanced survivor whose writes were not copied, with the reason.
     if let Some((at, Untaken::HasLeader)) = compared.ahead {
         return Err(refused(leader_exists_error(found[at].name())));
     }

@@ -66,6 +66,7 @@ pub(crate) async fn check(
          it again",
         path.display()
     );
+    // A member is in every quorum if it is one of at most two voters. Any other member ignores the flag.
     if !is_in_every_quorum && !planted::is("used-flag-forces-again") {
         tracing::warn!(
             hint,
@@ -115,6 +116,7 @@ fn ignore_flag(config: &mut Config) {
 /// Whether the data directory is a copy: it runs at other addresses than at the last forced start (`forced`).
 /// A member that has moved to the peer URLs that the cluster has stored for it (`own`) is not a copy.
 fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
+    // Without recorded addresses there is nothing to compare.
     if *forced == Addresses::default() {
         return false;
     }
@@ -130,6 +132,8 @@ fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     }
 }
 
+/// Polls `url` until a member of this cluster responds there, or a process that sends the same `waiting`
+/// response as this one.
 async fn await_response(peers: &PeerClient<'_>, url: &str, cluster_id: u64, waiting: &Bytes) {
     loop {
         if let Ok(response) = peers.send(url, client::get(MEMBERS), Signing::Unsigned, REQUEST_TIMEOUT).await

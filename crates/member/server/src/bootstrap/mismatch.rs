@@ -76,6 +76,7 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
 /// The error of a start that the member's state does not permit.
 pub(crate) fn denied(dir: &DataDir, denied: &Denied) -> StartError {
     let why = denied.explain(dir);
+    // A condition that a repair can resolve counts as damage.
     match denied.condition.allows(Action::Repair) {
         true => StartError::Damaged(why.path.clone(), why.to_string()),
         false => StartError::NotOurs(why.path.clone(), why.to_string()),
@@ -95,6 +96,7 @@ pub(crate) fn check_is_directory(dir: &DataDir) -> Result<(), StartError> {
 /// Refuses a directory with two databases, or whose database was overwritten, and leaves it unchanged.
 pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
     let bolt = dir.etcd_database();
+    // etcd's database path is a hard link to Cairn's database, but the file now has etcd's format.
     if dir.has_db_hard_link() && migrate::is_etcds(dir) {
         let what = format!(
             "a snapshot was copied to {0}, which is a second name of this member's database, and has overwritten \
@@ -105,6 +107,7 @@ pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
         );
         return Err(StartError::NotOurs(dir.root().to_owned(), what));
     }
+    // An etcd database that has never applied an entry holds no data, and is ignored.
     if dir.has_etcd_database() && dir.has_database() && !migrate::is_unused(dir) {
         let what = format!(
             "this data directory holds both Cairn's database and an etcd database, {}. If etcd has run here \

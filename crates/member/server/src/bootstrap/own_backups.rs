@@ -19,6 +19,7 @@ use crate::controller_host::PeerClient;
 /// they may already run the cluster.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// A running read of the backups. Its result describes the cluster's earlier backups, or is None without any.
 type Read = Pin<Box<dyn Future<Output = Result<Option<String>, backup::Error>> + Send>>;
 
 /// The checks of one start. A read of a slow location continues from one check to the next.
@@ -51,6 +52,7 @@ impl OwnBackups {
         Ok(check_backups(read, cluster, &urls, &network).await)
     }
 
+    /// Continues or starts the read of the backups of `cluster`, and waits for at most [`INTERVAL`].
     async fn read(
         &mut self,
         config: &Config,

@@ -18,12 +18,12 @@ pub(crate) fn equal(some: &[String], others: &[String]) -> bool {
 /// Replaces the host name in a URL by its address. `localhost`, and a name that cannot be resolved, stay as
 /// they are.
 fn resolved(url: &str) -> String {
-    let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
-    let (host, path) = place.split_once('/').map_or((place, ""), |(host, path)| (host, path));
-    let Some((named, port)) = host.rsplit_once(':') else { return url.to_owned() };
-    let Some(port) = port.parse().ok().filter(|_| named != "localhost") else { return url.to_owned() };
-    let named = named.trim_start_matches('[').trim_end_matches(']');
-    match dns::addresses(named, port).unwrap_or_default().first() {
+    let Some((scheme, after_scheme)) = url.split_once("://") else { return url.to_owned() };
+    let (host, path) = after_scheme.split_once('/').map_or((after_scheme, ""), |(host, path)| (host, path));
+    let Some((host_name, port)) = host.rsplit_once(':') else { return url.to_owned() };
+    let Some(port) = port.parse().ok().filter(|_| host_name != "localhost") else { return url.to_owned() };
+    let host_name = host_name.trim_start_matches('[').trim_end_matches(']');
+    match dns::addresses(host_name, port).unwrap_or_default().first() {
         Some(address) => format!("{scheme}://{address}/{path}"),
         None => url.to_owned(),
     }

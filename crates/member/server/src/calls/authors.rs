@@ -25,6 +25,7 @@ const MAX_REVISIONS: usize = 10_000;
 /// used.
 #[derive(Serialize, Deserialize)]
 pub struct AuthorQuery {
+    /// The sender's cluster ID.
     cluster: u64,
     revisions: Vec<i64>,
     leases: Vec<i64>,

@@ -29,8 +29,9 @@ const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
 /// The path that returns the remaining time of a lease.
 const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
-/// The query parameter with the term in which the sender confirms the leadership by itself, which saves the
-/// leader a read round. etcd ignores the parameter.
+/// The query parameter with a Raft term. The sender promises to confirm by its own read round that the
+/// receiver leads in that term, so the leader can skip its read round. The parameters named `confirms` hold
+/// this term. etcd ignores the parameter.
 const CONFIRMS: &str = "confirms=";
 
 /// The longest request, in bytes (etcd's number).
@@ -107,7 +108,9 @@ async fn time_to_live(member: &Member, request: Bytes) -> Reply {
 
 // ---------------------------------------------------------------- the follower's side
 
-/// The result of a request to one URL of the leader; `Ok(None)` if it may be repeated.
+/// The result of a request to one URL of the leader. `Ok(None)` means that there was no usable response, and
+/// the caller may retry. Each request is `addressed` with the leader's ID, since a different member may be
+/// listening at that URL by now.
 type Attempt<T> = Result<Option<T>, LeaseError>;
 
 /// Requests the remaining time of a lease from the leader.

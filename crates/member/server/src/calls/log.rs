@@ -93,6 +93,7 @@ pub(crate) enum LogError {
 impl From<ClientError> for LogError {
     fn from(error: ClientError) -> LogError {
         match &error {
+            // `PermissionDenied` means that the process has responded, but has not proved the cluster secret.
             ClientError::Io(cause) if cause.kind() != ErrorKind::PermissionDenied => {
                 LogError::NoResponse(error)
             }
@@ -118,6 +119,7 @@ fn read(member: &Member, after: Option<u64>) -> Result<Bytes, String> {
     let wal = member.replication.log().ok_or(peer::STOPPING)?;
     let revision = member.store().current_revision();
     let committed = member.raft().committed();
+    // The last entry that is synced to the WAL.
     let last = member.raft_status().stable;
     let read = |after, bytes| wal.read(after, last, bytes).map_err(|error| error.to_string());
     let found = after.map(Index).filter(|after| *after <= last).map(|after| read(after, BYTES));
@@ -134,6 +136,7 @@ fn read(member: &Member, after: Option<u64>) -> Result<Bytes, String> {
             .filter(|_| member.replication.is_replica())
             .cloned()
             .unwrap_or_default(),
+        // A read after `last` returns no entries, only the term of `last`.
         last_term: read(last, 0)?.map_or(0, |(term, _)| term.0),
         last_index: last.0,
         committed: committed.min(last.0),

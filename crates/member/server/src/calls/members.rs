@@ -32,7 +32,7 @@ pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T
 }
 
 /// Requests the member list from each of `urls` in turn. A member may not have applied the last membership
-/// change yet, so this returns the first list that `suits` accepts, or else the first list received.
+/// change yet, so this returns the first list that `is_acceptable` accepts, or else the first list received.
 ///
 /// # Errors
 /// No member responds. The message is etcd's.
@@ -41,7 +41,7 @@ pub(crate) fn request_from_any(
     urls: Vec<String>,
     limit: Duration,
     failures: Failures,
-    suits: impl Fn(&ClusterInfo) -> bool + Send,
+    is_acceptable: impl Fn(&ClusterInfo) -> bool + Send,
 ) -> Result<ClusterInfo, String> {
     const NONE: &str = "could not retrieve cluster information from the given URLs";
     let requesting = async move {
@@ -56,7 +56,7 @@ pub(crate) fn request_from_any(
                 Ok(known) if known.members.is_empty() => {
                     return Err("failed to get raft cluster member(s) from the given URLs".to_owned());
                 }
-                Ok(known) if suits(&known) => return Ok(known),
+                Ok(known) if is_acceptable(&known) => return Ok(known),
                 Ok(known) => drop(first.get_or_insert(known)),
                 Err(error) if failures == Failures::Logged => {
                     tracing::warn!(address, error, "failed to get cluster response");
@@ -105,10 +105,10 @@ mod tests {
     fn all_peers_are_queried_for_a_current_member_list() {
         let ask = |wanted: usize| {
             let urls = vec![server_with_members(3), server_with_members(4)];
-            let suits = |known: &ClusterInfo| known.members.len() == wanted;
+            let is_acceptable = |known: &ClusterInfo| known.members.len() == wanted;
             let config = crate::Config::default();
             let limit = Duration::from_secs(10);
-            request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, suits)
+            request_from_any(&PeerClient::of(&config), urls, limit, Failures::Logged, is_acceptable)
                 .unwrap()
                 .members
                 .len()

@@ -20,8 +20,8 @@ use crate::replicas::checks::is_local;
 
 const REPORT: &str = api::access::Route::Report.path();
 
-/// The header with the ID of the member that a request is meant for. Another member may have its address by
-/// now.
+/// The header with the ID of the member that a request is meant for. The receiver checks the ID, because
+/// another member may be listening at the intended member's URL by now.
 const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 
 /// The body of Cairn's 404 for an unknown kind of report. It distinguishes an older release of Cairn from
@@ -147,10 +147,11 @@ impl Process {
     /// the whole cluster is on one machine.
     pub fn replica(member: &Member, replica: &Replica) -> Process {
         let cluster = member.cluster();
-        let taken = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
-        let is_one_machine = taken().all(|url| is_local(url));
+        let member_urls = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
+        let is_one_machine = member_urls().all(|url| is_local(url));
+        // A loopback URL that a member has too would lead to that member, and not to the replica.
         let is_usable =
-            |url: &&String| !is_local(url) || is_one_machine && taken().all(|other| other != *url);
+            |url: &&String| !is_local(url) || is_one_machine && member_urls().all(|other| other != *url);
         let urls = match Vec::from_iter(replica.peer_urls.iter().filter(is_usable).cloned()) {
             _ if replica.peer_urls.is_empty() => Err(ReportError::UrlUnknown),
             urls if urls.is_empty() => Err(ReportError::Loopback),
@@ -207,8 +208,9 @@ pub(super) async fn respond(member: &Arc<Member>, request: &Request<Bytes>) -> R
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
-    let names = |header, id| request.headers().get(header) == Some(&hex(id));
-    if !names(CLUSTER_ID, member.cluster_id()) || !names(MEMBER_ID, member.id()) {
+    // Whether the request has this ID in this header.
+    let has_id = |header, id| request.headers().get(header) == Some(&hex(id));
+    if !has_id(CLUSTER_ID, member.cluster_id()) || !has_id(MEMBER_ID, member.id()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID or member ID mismatch");
     }
     let Some(reporter) = member.reports.0.get().cloned() else {

@@ -60,10 +60,11 @@ pub(super) async fn respond(member: &Arc<Member>, body: &[u8]) -> Response<Bytes
 /// The progress of the requests to one peer.
 #[derive(Default)]
 struct PeerProgress {
-    /// This process's count of gaps when the peer last responded. `index` is the index of the newest sample
-    /// at that time.
+    /// The number of gaps in this process's time index when the peer last responded, or None before that.
     gaps: Option<u64>,
+    /// The Raft index of this process's newest sample when the peer last responded.
     index: u64,
+    /// The earliest time of the next request after a failure, on the member's clock.
     retry_at: Duration,
 }
 
@@ -75,6 +76,8 @@ pub(crate) async fn collect(member: &Arc<Member>) {
             let index = member.time_index().newest(0).index;
             let gaps = Some(member.time_index().gaps());
             let progress = peers.entry(url.clone()).or_default();
+            // A request is sent only for a new gap, and only once this process has caught up, so that the gap
+            // has an end.
             if progress.gaps == gaps || member.now() < progress.retry_at || member.time_index().is_behind() {
                 continue;
             }
@@ -104,5 +107,6 @@ async fn fetch_from(member: &Arc<Member>, url: &str, after: u64) -> Option<()> {
     let response = client::send(member.credentials(), url, request, TIMEOUT).await.ok()?;
     let samples = (response.status() == StatusCode::OK).then(|| response.into_body())?;
     let member = Arc::clone(member);
+    // Merges the peer's samples into the time index, and saves it.
     spawn::blocking(move || revision_times::inherit(&member, &samples)).await.ok()
 }

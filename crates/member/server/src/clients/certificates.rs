@@ -36,6 +36,7 @@ pub(super) struct Holder {
 pub(super) struct Certificates(BTreeMap<Holder, Presented>);
 
 #[derive(Default)]
+/// The certificate of a holder's newest handshake, and the holder's open connections.
 struct Presented {
     expiry: i64,
     connections: usize,
@@ -43,6 +44,7 @@ struct Presented {
 }
 
 impl Presented {
+    /// Whether the client was seen recently, and its certificate expires within the warning period.
     fn is_reported(&self, now: i64) -> bool {
         let is_present = self.connections > 0 || now < self.last_seen + ABSENCE;
         is_present && self.expiry.saturating_sub(now) < CERTIFICATE_NOTICE
@@ -72,6 +74,7 @@ impl Certificates {
         self.0.retain(|_, presented| presented.connections > 0 || presented.is_reported(now));
         let mut expiring = Vec::from_iter(self.0.iter().filter(|(_, presented)| presented.is_reported(now)));
         expiring.sort_by_key(|(holder, presented)| (&holder.name, presented.expiry));
+        // Keeps only the earliest expiry of each name.
         expiring.dedup_by_key(|(holder, _)| &holder.name);
         expiring.sort_by_key(|(_, presented)| presented.expiry);
         let problem = |(holder, presented): (&Holder, &Presented)| {

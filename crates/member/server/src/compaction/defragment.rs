@@ -33,6 +33,7 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     let started = Instant::now();
     finish_compaction(member)?;
     let file = member.backend().file();
+    // With compression turned off, the rewrite of a compressed database makes it grow.
     warn_of_decompression(member.config(), file.footprint());
     loop {
         match file.defragment() {
@@ -40,6 +41,7 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
             // A full disk is ignored only if the copy would gain little. With compression it is an error,
             // because a rollback to an earlier release, or the erasure of a dictionary, may depend on the
             // copy.
+            // `has_free_space` is whether the file has enough free pages to be worth a rewrite.
             Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
                 tracing::warn!(
                     %error,

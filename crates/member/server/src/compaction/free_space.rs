@@ -53,6 +53,7 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
 /// What a check finds.
 #[derive(Clone, Copy, Default)]
 struct Space {
+    /// Whether an earlier release has written the file, so that a rewrite must convert it.
     is_of_earlier_format: bool,
     is_sparse: bool,
     /// Whether the disk has less than twice the room that a copy needs. The rewrite is then urgent, since the
@@ -73,6 +74,7 @@ enum Decision {
 
 #[derive(Default)]
 struct Schedule {
+    /// The number of consecutive checks that have found the file sparse.
     sparse_checks: u32,
     /// Whether the file was rewritten for being near the quota, since its data were last full. That is done
     /// only once, because steady updates make the file grow to the quota again and again.
@@ -88,8 +90,9 @@ impl Schedule {
         self.retry_in = self.retry_in.saturating_sub(1);
         let required_checks = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
         self.has_shrunk &= !space.is_full;
-        let is_cleared = space.is_full_of_free_space && !self.has_shrunk;
-        if !space.is_of_earlier_format && !is_cleared && self.sparse_checks <= required_checks {
+        // The data that filled the quota were deleted, and the file has not been rewritten since.
+        let was_emptied = space.is_full_of_free_space && !self.has_shrunk;
+        if !space.is_of_earlier_format && !was_emptied && self.sparse_checks <= required_checks {
             Decision::NotDue
         } else if self.retry_in > 0 {
             Decision::Skip(format!("{}; the next attempt is delayed", self.failure))
@@ -153,9 +156,11 @@ fn check(member: &Member, schedule: &mut Schedule) {
 /// Whether a file of this size fires etcd's alert, although its data leave room for writes. A `quota` of 0
 /// means that there is no quota.
 fn only_looks_full(size: u64, in_use: u64, quota: u64) -> bool {
+    // `ROOM` is the percentage of the quota below which the data leave room for writes.
     quota > 0 && percent(size, quota) >= ALERT_PERCENT && percent(in_use, quota) < ROOM
 }
 
+/// Rewrites a database of an earlier release in the current format.
 fn migrate(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
     let began = Instant::now();

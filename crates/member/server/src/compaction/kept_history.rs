@@ -80,6 +80,8 @@ fn heaviest_tenant(member: &Member) -> Option<String> {
     let mut weights: Vec<u64> = Vec::new();
     for tenant in tenants.iter() {
         let weight = weigh(KeyRange::prefix(&tenant.prefix));
+        // The weight is subtracted from that of the enclosing tenant. `containing` lists the innermost tenant
+        // first, which is this one.
         let outer = match tenants.containing(&tenant.prefix).nth(1) {
             Some(at) => &mut weights[at],
             None => &mut outside,
@@ -105,8 +107,11 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let oldest_time = if compacted > 0 { member.time_index().written(compacted) } else { None };
     let kept = seconds(tenancy.keep_history());
+    // A cut is a compaction that has removed kept history early, for example because space was short.
     let cut = tenancy.reason_of_cut(store);
     let is_short = oldest_time.map_or(cut.is_some(), |oldest| backup::unix_time() - oldest < kept);
+    // Explains why less history is kept than requested. An obstacle keeps the cluster from adopting this
+    // member's `--keep-history`.
     let shortfall = match (member.compaction.progress.obstacle(), cut) {
         (Some(obstacle), _) if requested > tenancy.keep_history() => obstacle.to_string(),
         (_, Some(reason)) if is_short => reason.to_owned(),
@@ -118,10 +123,12 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         _ => String::new(),
     };
     let is_cut = is_short && cut.is_some();
+    // The first sample of the time index, if the times of the oldest kept revisions are unknown.
     let late_start = member.time_index().first().filter(|first| first.revision > compacted.max(1));
     Some(KeptHistory {
         seconds: kept,
         asked_seconds: seconds(requested),
+        // The empty name stands for clients without a user.
         floor: tenancy.floor(store, "").max(0),
         oldest_time: oldest_time.unwrap_or(0),
         shortened_by: is_cut.then(|| heaviest_tenant(member)).flatten().unwrap_or_default(),

@@ -60,6 +60,7 @@ impl Events for PeerEvents {
         }
     }
 
+    /// Receives a snapshot in Cairn's own format, a stream of key-value pairs.
     fn receive_pairs(&self, message: Message, body: peer::Arriving, receipt: Receipt) {
         if let Some(member) = self.member() {
             transfer::receive_pairs(member, message, body, receipt);
@@ -88,6 +89,7 @@ impl Events for PeerEvents {
             return Err(SuspectMessage::LaterTerm);
         }
         let cluster = member.cluster();
+        // A member that has just joined has no member list yet, and so accepts any sender.
         let is_known = cluster.members.is_empty() || cluster.members.contains_key(&message.from.0);
         let entries = match body {
             Body::Propose { .. } if !is_known => return Err(SuspectMessage::UnknownProposer),
@@ -98,17 +100,20 @@ impl Events for PeerEvents {
         unreadable.map_or(Ok(()), |what| Err(SuspectMessage::UnreadableEntry(what.into())))
     }
 
+    /// Whether peer `id`, whose cluster has this origin, belongs to the same cluster as this member.
     fn accepts(&self, id: u64, origin: Option<&str>) -> bool {
         self.member()
             .is_some_and(|member| identity::with(&*member, |own, view| own.accepts(view, id, origin)))
     }
 
+    /// The data directory IDs that this member presents to peer `to`, by which an emptied disk is detected.
     fn directories(&self, to: u64) -> peer::Directories {
         self.member()
             .map(|member| controllers::identity::present(member.identity.lock().directories(), to))
             .unwrap_or_default()
     }
 
+    /// Checks the identity that a peer presents when it connects.
     fn admit(&self, greeting: Greeting<'_>, urls: Vec<String>) -> Result<(), Refusal> {
         self.member().map_or(Ok(()), |member| identity::admit(&*member, greeting, urls))
     }
@@ -121,6 +126,7 @@ impl Events for PeerEvents {
         self.call_raft(move |raft| raft.report_unreachable(NodeId(id)));
     }
 
+    /// The peer's process has exited. If it was the leader, Raft need not wait for the election timeout.
     fn gone(&self, id: u64) {
         self.call_raft(move |raft| raft.leader_gone(NodeId(id)));
     }
@@ -152,6 +158,7 @@ impl Events for PeerEvents {
 
 /// Records and logs that this member was removed from the cluster.
 fn mark_removed(member: &Member) {
+    // `set` returns true only the first time. A removal is expected during this member's own repair.
     if member.phases.removed.set() && !member.awaits_repair() {
         tracing::error!(
             "local-member-id" = format!("{:x}", member.id()),

@@ -1,12 +1,15 @@
-//! Whether the cluster requires signatures on the peer port.
+//! Decides whether the cluster requires that requests on the peer port are signed with the cluster secret. To
+//! *demand* the secret is to turn that requirement on in this process.
 //!
 //! A secret is introduced member by member, and until the last one has it, unsigned requests must be
 //! accepted. The first member to which all others have proved the secret turns the requirement on, and from
 //! then on it belongs to the cluster:
 //!
-//! - Every member keeps it in its data directory, so it holds after a restart, even if no other member runs.
-//! - Every member announces it, signed, when a peer connects, and that peer adopts it.
-//! - A new member queries it before it writes its first WAL entry or opens its peer port ([`inherit`]).
+//! - Every member stores the requirement in its data directory, so it holds after a restart, even if no other
+//!   member runs.
+//! - Every member announces the requirement, signed, when a peer connects, and that peer adopts it.
+//! - A new member queries the requirement before it writes its first WAL entry or opens its peer port
+//!   ([`inherit`]).
 //!
 //! The requirement is not stored in the Raft log, because a new member needs it before it can trust any
 //! sender of that log. etcd has no cluster secret, so the requirement is never turned on while a member runs

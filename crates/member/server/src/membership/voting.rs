@@ -35,7 +35,9 @@ pub fn withheld_vote_reason(member: &Member) -> Option<String> {
             |id: &u64| cluster.members.get(id).map_or_else(|| format!("{id:x}"), |other| other.name.clone());
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     };
+    // The members that were recently refused because their data directory, or this member's, has changed.
     let mut others = controllers::identity::with(member, |identity, view| identity.disputed(view));
+    // A disputed leader has a log that conflicts with entries that are committed here.
     others.extend(raft.disputed_leader().filter(|id| !others.contains(id) && raft.leader() == 0));
     (!others.is_empty()).then(|| {
         format!(
@@ -53,6 +55,7 @@ pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
     let cluster = member.cluster();
     let stored = &cluster.members.get(&member.id()).filter(|_| cluster.members.len() > 1)?.peer_urls;
     let given = &member.config().duties.peer_urls;
+    // The URL without its scheme.
     let rest = |url: &String| url.split_once("://").map(|(_, rest)| rest.to_owned());
     let has_changed =
         stored.iter().all(|url| !given.contains(url) && given.iter().any(|new| rest(new) == rest(url)));

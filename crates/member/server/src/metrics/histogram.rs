@@ -29,6 +29,7 @@ struct Family {
 }
 
 struct Series {
+    /// The value of each label.
     values: Vec<&'static str>,
     /// The count of each bucket. The last bucket is for durations above all bounds.
     buckets: Vec<AtomicU64>,
@@ -90,7 +91,8 @@ impl Times {
     }
 }
 
-/// The first bucket whose bound is not below the time.
+/// The index of the first bucket whose bound is not below `nanos`. `first` is the first bound, in
+/// nanoseconds.
 fn bucket(first: u64, nanos: u64) -> usize {
     // The quotient is rounded up, so that a duration just above a bound falls into the next bucket.
     match nanos.div_ceil(first) {

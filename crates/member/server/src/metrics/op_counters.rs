@@ -52,6 +52,7 @@ pub(crate) fn read_only(metrics: &Metrics, response: &TxnResponse) {
 pub(crate) fn applied(metrics: &Metrics, applied: &Applied) {
     let Ok(reply) = &applied.outcome else { return };
     let mut counts = Counts::default();
+    // The outline is the response without its key-value records, which are not needed for counting.
     match reply.body.outline() {
         Body::Put(_) => counts.puts = 1,
         Body::DeleteRange(_) => counts.deletes = 1,
@@ -67,6 +68,7 @@ pub(crate) fn applied(metrics: &Metrics, applied: &Applied) {
         _ => {}
     }
     if let Some((_, events)) = applied.events.as_ref().filter(|_| counts.puts > 0) {
+        // `listed` omits only the deletions that are stored in packed form, so it includes all puts.
         let size: usize =
             events.listed().iter().filter(|event| !event.tombstone).map(mvcc::Event::size).sum();
         metrics.put_size.add(i64::try_from(size).unwrap_or(i64::MAX));

@@ -74,6 +74,7 @@ impl Readings {
         self.0.register(Box::new(counter)).expect("a metric name used once");
     }
 
+    /// Registers a gauge with the value 1, whose information is in its label.
     fn labelled(&self, name: &str, help: &str, label: &str, value: &str) {
         let gauge = GaugeVec::new(Opts::new(name, help), &[label]).expect("a valid metric name");
         gauge.with_label_values(&[value]).set(1.0);
@@ -86,6 +87,8 @@ fn problems(found: &[Problem], tenants: &Tenants) -> Registry {
     let options =
         Opts::new("cairn_problem", "1 while this member reports the problem; `cairn status` explains it.");
     let gauges = GaugeVec::new(options, &["name", "severity", "subject"]).expect("a valid metric name");
+    // Each kind is exported as 0 by default. The kinds in `OUTSIDE` are left out, because their alerts use
+    // other metrics.
     for kind in Kind::ALL.iter().filter(|kind| !Kind::OUTSIDE.contains(kind)) {
         gauges.with_label_values(&[kind.name(), kind.severity().name(), ""]).set(0.0);
     }
@@ -297,6 +300,8 @@ fn store(member: &Member, to: &Readings) {
     to.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "The revision of the last compaction.",
+        // With kept history, clients see their floor as the compacted revision. The empty name stands for
+        // clients without a user.
         member.cluster().tenancy.floor(store, "") as f64,
     );
     let auth = member.auth();
@@ -488,6 +493,7 @@ fn replicas(member: &Member, to: &Readings) {
             &member.config().duties.name,
         );
     }
+    // A cluster gets its first incarnation with its first replica.
     if lineage.incarnation == 0 {
         return;
     }
@@ -500,6 +506,7 @@ fn replicas(member: &Member, to: &Readings) {
     let mut replicas = crate::replicas(member);
     // Replicas that are gone are left out: they may follow another source by now, or have become members.
     let cluster = member.cluster();
+    // A replica that is no longer current and has a member's name has become that member.
     let has_joined =
         |one: &Replica| !one.is_current && cluster.members.values().any(|it| it.name == one.name);
     replicas.retain(|one| !replica::is_gone(one) && (one.id == member.id() || !has_joined(one)));

@@ -35,17 +35,17 @@ const TIMES: [&str; 2] = [
 
 /// Registers all of these metrics.
 pub(crate) fn register(registry: &Registry) {
-    let enter = |metric| registry.register(metric).expect("a metric name used once");
+    let register_metric = |metric| registry.register(metric).expect("a metric name used once");
     for name in COUNTERS {
-        enter(Box::new(IntCounter::new(name, HELP).expect("a valid metric name")));
+        register_metric(Box::new(IntCounter::new(name, HELP).expect("a valid metric name")));
     }
     for name in GAUGES {
-        enter(Box::new(IntGauge::new(name, HELP).expect("a valid metric name")));
+        register_metric(Box::new(IntGauge::new(name, HELP).expect("a valid metric name")));
     }
     for (name, action) in ACTIONS {
         let counters = IntCounterVec::new(Opts::new(name, HELP), &["action"]).expect("a valid metric name");
         counters.with_label_values(&[action]);
-        enter(Box::new(counters));
+        register_metric(Box::new(counters));
     }
     for name in TIMES {
         histogram(registry, name, HELP, 0.001, 14);

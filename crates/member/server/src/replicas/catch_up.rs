@@ -27,6 +27,7 @@ use crate::spawn;
 use crate::survivors::backups::{self, Reader};
 use crate::survivors::{self, Search};
 
+/// The facts of a promotion for which the operator has not chosen to drop writes.
 const FACTS: RecoveryFacts = RecoveryFacts {
     recovery_kind: RecoveryKind::Promotion,
     surviving: Surviving::Nothing,
@@ -54,10 +55,12 @@ async fn compare_running(
     choices: PromotionChoices,
 ) -> (Verdict, String, CatchUp) {
     let follower = follower::of(member);
+    // The time index has the last applied index together with its revision.
     let applied = member.time_index().newest(0);
     let last = follower.upstream.position();
     let id = member.id();
     let last = (Term(last.term), Index(last.index));
+    // The tail is the end of this replica's log, which is compared with the survivors' logs.
     let mut tail = Tail::read(id, wal, last, (Index(applied.index), applied.revision));
     let mut urls = follower.upstream.other_replicas();
     urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
@@ -80,6 +83,8 @@ async fn compare_running(
     let found = search.run(&tail, timelines, &urls).await;
     let Ok(compared) = compare(&mut tail, &found, facts, |_| Ok::<_, Infallible>(())).await;
 
+    // The survivors from which the promotion would copy entries. One without a URL is a timeline of the
+    // backups.
     let sources = || compared.taken_from.iter().map(|at| &found[*at]);
     let catch_up = CatchUp {
         urls: sources().filter_map(|source| Some(source.url()?.to_owned())).collect(),
@@ -124,6 +129,7 @@ pub(super) fn take(
             |batch: Batch<'_>| controllers::recovery::keep(backend, stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;
         survivors::report(&found, &compared, stored.shared.store.current_revision());
+        // `ahead` is a survivor whose newer writes could not be copied, with the reason.
         if let Some((at, error)) = &compared.ahead {
             tracing::error!(
                 from = found[*at].name(),

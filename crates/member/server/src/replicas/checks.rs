@@ -32,6 +32,7 @@ pub(super) const SEARCH: Duration = Duration::from_secs(8);
 /// which this replica probes its own peer URL.
 const RECENT: Duration = Duration::from_secs(1);
 
+/// The verdict of a check, and its text for the operator.
 type Finding = (Verdict, String);
 
 /// The kind of a promotion.
@@ -66,11 +67,14 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
     };
     // The source is queried further only if it has just responded, because an emergency promotion must not
     // wait for it.
+    // For an unplanned promotion, a failed check means that the source cluster still runs.
     let is_connected = match plan {
         Plan::Planned => source.0 == Verdict::Ok,
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
         Plan::Forced => false,
     };
+    // The source's view of this replica: which process it reaches at the peer URL, and the cluster's
+    // settings.
     let mut replica_check = None;
     let mut hashes = ok("not compared, because this promotion does not contact the cluster");
     if is_connected {
@@ -79,7 +83,7 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
             .await
             .ok()
             .and_then(|response| response.replica_check);
-        hashes = compared(hashes::compare(member, upstream, RECENT).await);
+        hashes = hash_finding(hashes::compare(member, upstream, RECENT).await);
     }
     let mut unfit = with_files(member, |member| unfit_reason(member, super::follower::of(member))).await;
     if is_planned && unfit.is_none() {
@@ -127,6 +131,7 @@ pub(super) async fn catch_up(member: &Member) -> Result<(), String> {
     })
 }
 
+/// The IDs of the cluster's members, once all have confirmed that they honor a fence.
 async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, String> {
     catch_up(member).await?;
     let checked = replica::call(member, &follower.upstream, Call::CheckMembers(())).await;
@@ -149,6 +154,7 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
     urls.extend(member.member_urls());
     let other_replicas = &follower.upstream.other_replicas() - &urls;
     urls.extend(other_replicas.iter().cloned());
+    // A greeting is an empty request, to which a process responds with its identity and its leader.
     let mut greetings = Vec::new();
     for url in &urls {
         greetings.push(member.send(url, Request::default(), SEARCH));
@@ -226,6 +232,7 @@ pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
 fn freshness(member: &Member, follower: &Follower) -> Finding {
     let revision = member.store().current_revision();
     match (age(member, follower), super::stored_age(member.config())) {
+        // A negative age means that it is unknown.
         (..0, Err(error)) => (
             Verdict::Warning,
             format!(
@@ -258,7 +265,7 @@ fn alarms(member: &Member, is_planned: bool) -> Finding {
     (verdict, text.to_owned())
 }
 
-fn compared(comparison: Comparison) -> Finding {
+fn hash_finding(comparison: Comparison) -> Finding {
     match comparison {
         Comparison::Equal(revision) => {
             ok(format!("this replica's hash matches a majority of the voters at revision {revision}"))
@@ -276,6 +283,7 @@ fn compared(comparison: Comparison) -> Finding {
     }
 }
 
+/// Why this replica's data, quota or disk do not allow it to become a member, if that is so.
 fn unfit_reason(member: &Member, follower: &Follower) -> Option<String> {
     if let Some(damage) = member.damage() {
         return Some(format!("its data is damaged: {damage}"));
@@ -318,6 +326,7 @@ async fn check_files(member: &Member) -> Result<(), String> {
 
 async fn peer_url(member: &Member, replica_check: Option<&ReplicaCheck>, is_planned: bool) -> Finding {
     let url = member.config().duties.peer_urls.first().map_or("", String::as_str);
+    // `reached` is the ID of the process that responds at the URL, or 0 if none does.
     let (reached, from) = match replica_check {
         Some(replica_check) => (replica_check.reached, "the cluster"),
         None => {
@@ -389,6 +398,7 @@ fn joining(member: &Member) -> Finding {
     ok("machines with this replica's peer credentials can join")
 }
 
+/// Compares the settings that this replica would have as a member with the members' settings.
 fn differences(own: &BTreeMap<String, String>, members: Option<&BTreeMap<String, String>>) -> Finding {
     let Some(members) = members else {
         return ok("not compared, because no member has reported its settings");

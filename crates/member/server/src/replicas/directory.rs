@@ -48,6 +48,7 @@ pub(crate) fn begin_following(config: &Config, record: Record) -> Result<(), Sta
     let _lock = dir.lock()?;
     dir.replace_state(|state| state.into_replica(record.clone()))?;
     begin_log(config, (record.id, record.cluster_id), &open_store(config, &dir)?)?;
+    // A claim is an incarnation that the replica has proposed for a handover. It has none yet.
     write_record(&dir, Record { stage: Stage::Following { claim: None }, ..record })
 }
 
@@ -103,6 +104,7 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
     let call = Some(Call::Feed(Reports::default()));
     let request =
         Request { cluster_id, incarnation, replica: record.id, position, call, ..Request::default() };
+    // A replica always requires its peers to prove the cluster secret.
     config.duties.secret.demand();
     for attempt in 0.. {
         let request_from =
@@ -118,6 +120,7 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
             match response.map(|Response { source, refusal, .. }| (source, refusal)) {
                 Ok((_, None)) => return Ok(()),
                 Ok((source, Some(refusal))) => match refusal.reason() {
+                    // The member has the same history, and has only dropped these entries from its log.
                     Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
                     // That process has not yet learned of the planned promotion that this replica has already
                     // followed.
@@ -251,6 +254,7 @@ async fn greet<'a>(
     let sources =
         join_all(greetings).await.into_iter().map(|response| response.map(|response| response.source));
     let mut found: Vec<(&str, Result<Source, Error>)> = urls.iter().copied().zip(sources).collect();
+    // The incarnations that have handed over to one of the sources.
     let continued: Vec<u64> = found
         .iter()
         .flat_map(|(_, source)| source)
@@ -308,8 +312,11 @@ async fn create_from(
     let dir = config.dir();
     let _new = (!dir.root().exists()).then(|| NewDataDir(dir.root()));
     let repair = || Replacement::Repair(bootstrap::file_time(backup::unix_time()));
+    // `differs_from` is set if the replica has data that differ from the cluster's. Those are moved aside, as
+    // in a repair.
     let has_data = record.differs_from.is_some();
     let _lock = has_data.then(|| dir.lock()).transpose()?;
+    // The new files are built in a temporary directory, which `commit` puts in place.
     let staged = dir.stage(if has_data { repair() } else { Replacement::Create })?;
 
     let report = Replica {
@@ -353,6 +360,7 @@ async fn create_from(
 /// ago. The result must exceed every revision that clients may have seen: those of a restore, which adds a
 /// billion, and those of a replica that was promoted earlier.
 fn revision_bump(age: i64) -> u64 {
+    // Ten billion, and a million for each second in which the old cluster may have accepted writes.
     10_000_000_000 + 1_000_000 * age.clamp(0, 1_000_000_000).unsigned_abs()
 }
 
@@ -365,6 +373,7 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     let dir = config.dir();
     let _lock = dir.lock()?;
     let backend = open_store(config, &dir)?;
+    // After an interrupted promotion, the store may already have the new incarnation.
     if open_machine(&backend)?.1.cluster.get().lineage.incarnation != incarnation {
         let name = config.duties.name.clone();
         let peer_urls = config.duties.peer_urls.clone();

@@ -1,4 +1,5 @@
-//! Fetches a snapshot for a replica, and converts it to a state beside its store.
+//! Fetches a snapshot for a replica, and converts it into a second database beside the replica's own. The
+//! caller installs that database.
 
 use apply::{Failure, snapshot};
 use backend::{Backend, Incoming, Target};
@@ -19,10 +20,13 @@ pub(super) async fn fetch(
     replica: (Request, i64),
     backend: &Backend,
 ) -> Result<(SnapshotMeta, Incoming<'static>), Error> {
+    // A pipe: the download writes the pieces to `delivery`, and the conversion reads them from `body`.
     let (delivery, body) = Delivery::begin(0);
     let mut waiting = Some((backend.clone(), body));
     let mut converting = None;
     let store = |meta: &SnapshotMeta, piece: Piece| {
+        // The first piece starts the conversion, because it announces the disk space that the data need
+        // (`live_bytes`).
         if let Some((backend, mut body)) = waiting.take() {
             body.live_bytes = piece.live_bytes;
             let meta = meta.clone();

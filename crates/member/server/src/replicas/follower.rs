@@ -39,6 +39,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of a replica.
 pub(crate) struct Follower {
+    /// The connection to the sources.
     pub(super) upstream: Upstream,
     /// The ID of the last write that was queued for the WAL. `persisted` has the ID of the last durable
     /// write.
@@ -66,6 +67,7 @@ pub(crate) struct Follower {
     pub(crate) was_member: bool,
     /// The part of the replica's report to its source that [`super::standby::report`] sets.
     pub(super) condition: Mutex<Replica>,
+    /// Set to stop the replica's thread.
     pub(super) stop: Latch,
 }
 
@@ -88,6 +90,7 @@ impl Follower {
         let age = Duration::from_secs(age.ok().flatten().unwrap_or(0).unsigned_abs());
         Follower {
             upstream: Upstream::new(config.replica_of.clone(), learned, config.replica_max_lag, position)
+                // The replica was last current this long ago.
                 .aged(age),
             written: AtomicU64::new(0),
             persisted: watch::Sender::new(0),
@@ -250,6 +253,7 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
 /// Periodically saves what the replica needs after a restart: the URLs that it has learned, and the time at
 /// which it was current. Returns only if the data are damaged, with a description of the damage.
 async fn monitor(member: &Member, upstream: &Upstream) -> String {
+    // The time at which the replica was current, as last saved to disk.
     let mut saved = None;
     let mut learned = upstream.learned();
     loop {
@@ -310,6 +314,8 @@ impl ReplicaHost for Member {
         Ok(Position { index: index.0, term: term.0, checksum: None })
     }
 
+    /// Switches this replica to the cluster of a promoted replica after a handover, without fetching the data
+    /// again.
     async fn succeed(&self, succession: Succession) -> Result<(), Error> {
         let follower = of(self);
         let disk = |error: io::Error| Error::Disk(error.to_string());
@@ -352,6 +358,8 @@ impl ReplicaHost for Member {
         self.cluster().members.values().flat_map(|member| member.peer_urls.clone()).collect()
     }
 
+    /// Adopts the term and the leader that the source reports. A `leader` of 0 means that this replica is not
+    /// current.
     fn publish(&self, term: u64, leader: u64) {
         let was_current = self.raft().leader() != 0;
         if (term, leader) != (self.raft().term(), self.raft().leader()) {
@@ -367,6 +375,7 @@ impl ReplicaHost for Member {
         }
     }
 
+    /// This replica's report to its source.
     fn details(&self) -> Replica {
         let settings = &self.config().duties;
         let condition = of(self).condition.lock().clone();

@@ -32,13 +32,16 @@ const RETRY: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct ClusterHash {
     last: Mutex<Option<MajorityHash>>,
+    /// Held while the hashes of the voters are collected.
     turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Copy)]
 struct MajorityHash {
+    /// When the collection of the hashes began, on the member's clock.
     began: Duration,
     hash: HashKv,
+    /// Whether this member's own hash agrees with the majority's.
     is_own: bool,
 }
 
@@ -89,6 +92,7 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
     });
     let HashKv { hash, revision, compact_revision, is_ambiguous } =
         agreed.await.map_err(|_| unavailable("is stopping"))??.hash;
+    // The checksums of users, roles, leases and members, by Raft index. The hash covers only keys.
     let states = member.shared().sums.states().into_iter().map(|mark| (mark.index, mark.sum)).collect();
     Ok(Hash {
         hash,
@@ -121,6 +125,7 @@ async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
         return Err("its data changed while the hashes were collected".to_owned());
     }
     let hash = majority(&hashes, voters.len())
+        // Two hashes may also be incomparable, if one is ambiguous or they cover different revisions.
         .filter(|hash| hash.confirms(&own) || hash.contradicts(&own))
         .ok_or("no majority of the voters returned the same hash")?;
     let is_own = hash.confirms(&own);
@@ -130,6 +135,7 @@ async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
             "this member's data differs from that of a majority of the voters, so it has stopped serving \
              replicas; run `cairn status`"
         );
+        // Requests a corruption check of this member.
         controllers::corruption::suspect(member);
     }
     Ok(MajorityHash { began, hash, is_own })
@@ -169,8 +175,9 @@ async fn hash_of(
     None
 }
 
-/// The hash that a majority of the voters has returned. An unambiguous hash is preferred to an ambiguous one
-/// that agrees with it.
+/// The hash that a majority of the voters has returned. A hash is *ambiguous* if a store with the same
+/// history could return another one, as for a compacted store without keys. An unambiguous hash is preferred
+/// to an ambiguous one that agrees with it.
 fn majority(hashes: &[HashKv], voters: usize) -> Option<HashKv> {
     let has_majority =
         |hash: &&HashKv| 2 * hashes.iter().filter(|other| other.confirms(hash)).count() > voters;
@@ -245,6 +252,7 @@ async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Co
     if !matches!(timeout(member.config().request_timeout(), caught_up).await, Ok(Some(()))) {
         return Comparison::Unknown("this replica is behind the cluster".to_owned());
     }
+    // A mark is the checksum of users, roles, leases and members at a Raft index.
     let differs = |mark: &apply::Mark| cluster.states.get(&mark.index).is_some_and(|sum| *sum != mark.sum);
     if cluster.state_format == apply::STATE_FORMAT && member.shared().sums.states().iter().any(differs) {
         return Comparison::Differs;

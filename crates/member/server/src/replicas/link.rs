@@ -107,6 +107,7 @@ impl Link for PeerClient<'_> {
                 )
                 .await;
                 let status = unsigned.map(|response| match response.status() {
+                    // A source that accepts an unsigned request does not have this replica's secret.
                     StatusCode::OK => StatusCode::FORBIDDEN,
                     status => status,
                 });

@@ -103,6 +103,7 @@ fn spawn_step(
     })
 }
 
+/// Runs the checks of the step `dry_run`, without changing anything.
 async fn report(
     member: &Member,
     dry_run: Action,
@@ -111,13 +112,14 @@ async fn report(
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
     };
-    // A promotion usually follows this request. The read round applies any revert that has already finished,
-    // which would otherwise void that promotion.
+    // A promotion usually follows this request. A revert lifts the fence, and cancels every promotion that
+    // began before this replica applied it. So the read round applies all finished reverts now.
     if follower.upstream.is_current(member.now()) {
         let _ = timeout(member.config().duties.peer_timeout(), member.linearize()).await;
     }
     Ok(match dry_run {
         Action::Planned => {
+            // Fails if the cluster is fenced for another replica, or has been replaced.
             fence::own_fence(member, None)?;
             checks::run(member, follower, Plan::Planned).await.0
         }
@@ -173,9 +175,11 @@ async fn take_step(
     if finish(member, claim).await.map_err(FenceError::Disk)? {
         return Ok((true, Vec::new()));
     }
+    // Rewrites the record unchanged, to find an unwritable disk before anything else is changed.
     change_record(member, |_| {}).await.map_err(unwritable)?;
     if action == Action::Unplanned {
         let limit = 2 * member.config().duties.peer_timeout();
+        // If the source cluster still has a quorum, a forced promotion can only be meant as a copy.
         if choices.intent == Intent::Unstated
             && choices.force
             && matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)))
@@ -213,6 +217,7 @@ async fn take_step(
         return Ok((true, checks));
     }
     fence::own_fence(member, claim)?;
+    // Completes if the cluster hands over while this step is still raising the fence.
     let overtaken = async {
         follower.handover().await;
         // A hash check has found different data, and is restarting this replica. This step must not finish

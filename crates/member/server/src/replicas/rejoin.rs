@@ -24,22 +24,26 @@ const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 /// process and to a member. Never returns.
 pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
-    let is_unknown = super::read_record(member).is_ok_and(|record| record.first_incarnation.is_none());
-    if is_unknown && !member.config().duties.join.is_empty() {
+    // The first incarnation that this replica follows is recorded, so that a later change shows that the
+    // cluster has moved.
+    let lacks_first_incarnation =
+        super::read_record(member).is_ok_and(|record| record.first_incarnation.is_none());
+    if lacks_first_incarnation && !member.config().duties.join.is_empty() {
         let incarnation = member.cluster().lineage.incarnation;
         // If the write fails, the process stays a replica until its flags change.
         let _ = change_record(member, move |record| record.first_incarnation = Some(incarnation)).await;
     }
+    // The time of the last greetings, and the members' peer URLs at that time.
     let mut greeted: Option<(Duration, Vec<String>)> = None;
     while !member.config().duties.join.is_empty() {
         controllers::sleep_until_aligned_tick(member, INTERVAL).await;
         let may_join =
             || follower.upstream.is_current(member.now()) && member.cluster().lineage.fence.is_none();
         let members = member.member_urls();
-        let is_due = greeted
+        let is_greeting_due = greeted
             .as_ref()
             .is_none_or(|(at, known)| member.now() >= *at + GREETING_INTERVAL || *known != members);
-        if !is_due || !may_join() {
+        if !is_greeting_due || !may_join() {
             continue;
         }
         greeted = Some((member.now(), members));
@@ -64,6 +68,7 @@ fn is_meant_as_replica(member: &Member) -> bool {
     let Ok(record) = super::read_record(member) else { return true };
     let has_moved =
         record.first_incarnation.is_some_and(|first| first != member.cluster().lineage.incarnation);
+    // The member list has this machine's peer URL, so the machine was a member and has lost its disk.
     let has_place = member.member_urls().iter().any(|url| config.duties.peer_urls.contains(url));
     !(config.replica_of.is_empty() || record.was_member || has_moved || has_place)
 }

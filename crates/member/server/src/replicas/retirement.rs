@@ -24,8 +24,11 @@ pub(crate) async fn follow_successor(member: &Member) {
     let source = loop {
         let lineage = member.cluster().lineage.clone();
         let has_handed_over = lineage.successor().is_some();
+        // A cluster with incarnation 0 has never had a replica, and so cannot have a successor.
         let is_leaderless = || member.cluster().lineage.incarnation != 0 && member.raft().leader() == 0;
         let was_leaderless = is_leaderless();
+        // Completes when the search must restart with other URLs: at a handover, which closes the client
+        // ports, or when a leader is lost or found.
         let changed = async {
             if has_handed_over {
                 return std::future::pending().await;
@@ -51,6 +54,7 @@ pub(crate) async fn follow_successor(member: &Member) {
         "the promoted replica is now serving the cluster; this member restarts as a replica of it"
     );
     member.replication.closing.set();
+    // Waits briefly until this member's replicas have fetched all entries, which spares them a snapshot.
     member.replication.feed.drain(member, member.raft().applied()).await;
     let backoff = Backoff::new(INTERVAL, 10 * INTERVAL);
     waits::retry(member, Work::ChangeOfRole, backoff, || retire(member, &source)).await;
@@ -58,6 +62,7 @@ pub(crate) async fn follow_successor(member: &Member) {
     std::future::pending().await
 }
 
+/// Flushes the database, and records that the next start runs as a replica of `source`.
 async fn retire(member: &Member, source: &str) -> io::Result<()> {
     super::flush(member).await?;
     let record = datadir::ReplicaRecord::of_former_member(

@@ -25,7 +25,7 @@ use crate::member::Member;
 use crate::spawn;
 
 /// The size from which a response is compressed on a thread that serves no clients.
-const SHORT: usize = 16 << 10;
+const LONG_RESPONSE_BYTES: usize = 16 << 10;
 /// How long a request waits for a leader or for a hash. After that it is refused, and the replica repeats it.
 const WAIT: Duration = Duration::from_secs(1);
 
@@ -39,9 +39,12 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
+    // A request can name the source that it is meant for, since a load balancer may route it elsewhere. 0
+    // means any source.
     if request.turn.is_some_and(|turn| ![0, member.id()].contains(&turn.source)) {
         return error(StatusCode::MISDIRECTED_REQUEST, "the request is meant for another source");
     }
+    // A request without a call may announce the promotion of another replica.
     let refusal = match request.call {
         Some(_) => None,
         None => super::promotion::record_announcement(member, &request).await.err(),
@@ -53,13 +56,15 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
     };
     let encoding = &member.replication.encoding;
     let encoding = &encoding[request.replica as usize % encoding.len()];
-    let is_held = matches!(request.call, Some(Call::Feed(_)));
+    // A request for entries is held open until there are new ones, so it must be refused when this process
+    // stops.
+    let is_long_poll = matches!(request.call, Some(Call::Feed(_)));
     let new_replica = new_replica(member, &request);
     let response = match refusal {
         Some(refusal) => refuse(refusal),
         None => tokio::select! {
             response = replica::respond(&**member, request) => response,
-            () = member.replication.leaving.wait(), if is_held => refuse(unavailable("is stopping")),
+            () = member.replication.leaving.wait(), if is_long_poll => refuse(unavailable("is stopping")),
         },
     };
     if let Some((id, name)) = new_replica.filter(|(id, _)| member.replication.feed.has_follower(*id)) {
@@ -72,7 +77,7 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
         );
     }
     let body = match response.encoded_len() {
-        ..SHORT => Ok(wire::encode(&response)),
+        ..LONG_RESPONSE_BYTES => Ok(wire::encode(&response)),
         _ => {
             let _turn = encoding.lock().await;
             spawn::blocking(move || wire::encode(&response)).await
@@ -169,6 +174,7 @@ impl replica::Host for Member {
     }
 
     async fn read_snapshot(&self, next: NextPiece) -> Result<Piece, Refusal> {
+        // Incarnation 0 means that this is the cluster's first replica.
         if self.cluster().lineage.incarnation == 0 {
             begin_incarnation(self).await?;
         }
@@ -214,6 +220,7 @@ impl replica::Host for Member {
                     hash.map_err(|_| Refusal::new(Reason::Busy, "is busy computing the hash of its data"))??;
                 Ok(Response { hash: Some(hash), ..nothing })
             }
+            // Reports which process responds at the replica's peer URL, or 0 if none does.
             Call::ReplicaCheck(url) => {
                 let limit = self.config().duties.peer_timeout();
                 let reached =
@@ -254,6 +261,7 @@ fn lost_fence_state(name: &str) -> Refusal {
 /// Proposes the commands of a replica's clients. Returns the indexes of the commands that are too large.
 fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
     let busy = || Refusal::new(Reason::Busy, "has too many requests");
+    // As for a member's own clients, proposals are refused while applying lags far behind.
     if member.raft().committed().saturating_sub(member.raft().applied()) > MAX_GAP {
         return Err(busy());
     }

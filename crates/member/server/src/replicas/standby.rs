@@ -43,6 +43,7 @@ fn are_local(urls: &[String]) -> bool {
 }
 
 fn is_standby(own: &ControllerSettings, cluster: &Cluster) -> bool {
+    // If the whole cluster is on one machine, loopback URLs are usable too.
     let is_one_machine =
         are_local(&own.client_urls) && cluster.members.values().all(|one| are_local(&one.peer_urls));
     !are_local(&own.peer_urls) || is_one_machine
@@ -61,6 +62,7 @@ fn compare(own: &ControllerSettings, cluster: &Cluster) -> Vec<String> {
     // A client URL clashes only if exactly one of several members has it. A shared URL may be that of a load
     // balancer.
     let owners = Vec::from_iter(members().filter(|one| overlap(&one.client_urls, &own.client_urls)));
+    // For each flag, the member that has the same value as this standby.
     let taken = [
         ("name", members().find(|one| one.name == own.name)),
         ("initial-advertise-peer-urls", members().find(|one| overlap(&one.peer_urls, &own.peer_urls))),

@@ -36,8 +36,10 @@ struct Transfer {
     /// The fields that all pieces have in common. The snapshot's metadata are missing until `begun` has
     /// delivered them.
     template: Piece,
+    /// Delivers the snapshot's metadata, once its thread has computed them.
     begun: oneshot::Receiver<Begun>,
     backup: SavedPieces,
+    /// The bytes that were sent so far.
     offset: u64,
 }
 
@@ -56,6 +58,7 @@ impl Transfers {
         }
         let wanted = usize::try_from(next.bytes).ok().filter(|bytes| (1..PIECE_BYTES).contains(bytes));
         let piece = transfer.read(wanted.unwrap_or(PIECE_BYTES)).await;
+        // Empty metadata mean that the snapshot is not ready yet, so its length is still unknown.
         let has_more =
             piece.as_ref().is_ok_and(|piece| piece.meta.is_empty() || transfer.offset < piece.length);
         if !has_more {
@@ -66,6 +69,7 @@ impl Transfers {
 
     fn find(&self, member: &Member, mut next: NextPiece) -> Result<SharedTransfer, Refusal> {
         let mut transfers = self.0.lock();
+        // The transfer ID 0 requests a new transfer.
         if next.transfer == 0 {
             transfers.retain(|_, (used, _)| used.elapsed() < IDLE);
             if transfers.len() >= MAX_TRANSFERS {

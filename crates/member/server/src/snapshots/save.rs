@@ -55,6 +55,7 @@ pub(crate) struct Begun {
     pub(crate) revision: i64,
     /// The bytes of all pieces.
     pub(crate) bytes: u64,
+    /// The least disk space that the data occupy without compression.
     pub(crate) live_bytes: u64,
 }
 
@@ -162,8 +163,10 @@ fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(B
     let began = Instant::now();
     let backend = member.backend();
     super::read_ahead(member);
+    // A consistent view of the database.
     let taken = snapshot::take(backend).map_err(|error| message(&error))?;
     let version = taken.storage_version().map_err(|error| message(&error))?.unwrap_or_default();
+    // Reads the lengths of all rows, to compute the size of the snapshot.
     let layout = taken.measure(format).map_err(|error| message(&error))?;
     let size = layout.size();
     let revision = taken.revision().map_err(|error| message(&error))?;

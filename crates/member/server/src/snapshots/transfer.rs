@@ -43,11 +43,13 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
 
 /// Starts to take a snapshot for the member `to`. Does not block; Raft gets the result.
 pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
+    // False if no new snapshot has to be taken for this request.
     if !member.snapshots.request(&**member, to) {
         return;
     }
     let owner = Arc::clone(member);
     let take = move || {
+        // A member whose data may be corrupt must not pass them on.
         if wait(may_send_snapshot(&*owner, to.0)) != Some(true) {
             owner.snapshots.fail(&*owner, to);
             return owner.drive();
@@ -55,6 +57,8 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
         read_ahead(&owner);
         let _giving_way = owner.backend().give_way();
         let format = if owner.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
+        // The closure is called while Raft's applied index is behind the snapshot. It returns whether to keep
+        // waiting.
         owner.snapshots.take(&*owner, to, format, || {
             std::thread::sleep(APPLIED_POLL);
             !owner.phases.stopping.is_set()
@@ -127,6 +131,7 @@ pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arr
                 "cannot load a snapshot received from the leader; rejecting it"
             );
         });
+        // `keep` makes the converted state durable, so that a start can finish its install after a crash.
         let keep = |prepared: Prepared<'static>| {
             member.snapshots.receive(&*member, message, |_| Ok(prepared.keep()?), || ())
         };

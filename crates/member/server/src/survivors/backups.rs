@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Backups;
 
-/// How long a recovery that does not need the backups waits for their first response. In that case the
-/// backups only help to choose the new revision.
+/// How long a recovery that does not need the backups waits for their first response. Such a recovery reads
+/// the backups only to raise its revision above theirs.
 const OPTIONAL_RESPONSE: Duration = Duration::from_secs(5);
 
 /// The timeout of one attempt, for a caller that a client waits for. It is below the timeout of
@@ -28,6 +28,7 @@ pub(crate) const UNREAD: &str = "cannot read --backup-url, so any newer writes i
 /// The backups of one cluster, if the process has `--backup-url`.
 pub(crate) struct Reader {
     archive: Option<Archive>,
+    /// What the cluster's own state records about its backups.
     record: Record,
 }
 

@@ -51,7 +51,8 @@ impl Reads {
     }
 
     /// Runs work that cannot be repeated, without waiting for the disk. The work must itself postpone the
-    /// rows that are not cached, by returning a long response or a deferred step of a watch.
+    /// rows that are not cached: a response leaves its records unread, and a watch leaves the read of history
+    /// to another thread.
     pub fn without_waiting<T>(self, work: impl FnOnce() -> T) -> T {
         mvcc::without_waiting(self.0, work)
     }
@@ -83,6 +84,8 @@ impl Flow {
         // A call that cannot be refused is counted here. A refusable call is charged when it queues for its
         // turn, and is refused if the queue is full.
         let _waiting = (!self.may_be_refused).then(|| self.budget.count_call(&self.client, CALL_BYTES));
+        // While this guard exists, the read counts towards the budget's judgement of whether the disk is
+        // busy.
         let counted = self.budget.count_disk_read();
         let _wait = TimedWait::begin(self.observer.as_ref(), |times| &mut times.disk);
         let read = move || {

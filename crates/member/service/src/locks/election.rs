@@ -1,5 +1,8 @@
 //! The Election service: the oldest key below a name belongs to the leader, and its value is what the leader
 //! proclaims.
+//!
+//! A [`Session`] makes the requests in the name of the client. Its `lease` returns the given lease, or grants
+//! a new one for 0. `nested` gives the error of such an inner request the gRPC code that etcd returns for it.
 
 use std::sync::Arc;
 
@@ -116,6 +119,7 @@ async fn current_leader(
     // The selection's reservation is released first. Calls that wait for memory while they hold some could
     // deadlock.
     selection.permit = None;
+    // `extent` returns the number of records and their bytes.
     let permit = reserve(flow, selection.extent().1).await?;
     let mut range = selection.read(&*session.host, flow).await.map_err(nested)?;
     Ok((LeaderResponse { header: range.header, kv: range.kvs.pop() }, permit))
@@ -140,6 +144,7 @@ impl<H: LockHost> Observer<H> {
             let count = events.len();
             let puts = events.into_iter().take_while(|event| event.r#type() == EventType::Put);
             let values: Vec<_> = puts.map(|event| LeaderResponse { header, kv: event.kv }).collect();
+            // Fewer puts than events means that the leader's key was deleted.
             if canceled || values.len() < count {
                 self.leader = None;
             }
@@ -164,6 +169,7 @@ impl<H: LockHost> Observer<H> {
     /// Waits for the first candidate after `revision`, at which the election had no candidate. The response
     /// has no key if the watcher is canceled, for example by a compaction.
     async fn first_after(&self, revision: i64) -> Result<Reserved<LeaderResponse>, Error> {
+        // Watches all keys with the prefix `name/`.
         let watch = self.watch(txn::below(&self.name), revision);
         loop {
             let (WatchResponse { mut header, events, canceled, .. }, permit) = self.receive(&watch).await?;

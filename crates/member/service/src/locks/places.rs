@@ -36,6 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Places {
     /// The places by key, each with the number of its claims.
     claimed: Mutex<BTreeMap<Bytes, (usize, Place)>>,
+    /// Never sends. Each claim holds a receiver, so the channel is closed when no claim is left.
     unreleased: Sender<()>,
 }
 
@@ -50,12 +51,14 @@ impl Places {
 /// shards, so their writes may be reported in any order.
 #[derive(Clone, Copy, Default)]
 struct Place {
+    /// The key's create revision.
     created: i64,
     /// The number of claims that have written the key and still wait for the lock.
     waiting: usize,
+    /// The number of writes of the key by this member's calls.
     versions: i64,
-    /// The revision of the last write that could not give the lock to a call that shares the key. 0 if there
-    /// was no such write since a deletion began.
+    /// The revision of the last write that meets the first condition in the module's header: it created the
+    /// key, or an older key existed. 0 if there was no such write since a deletion began.
     queued_at: i64,
     /// Whether a call has returned with the key, so that it must not be deleted.
     is_kept: bool,

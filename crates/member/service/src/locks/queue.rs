@@ -6,6 +6,10 @@
 //!
 //! A canceled call's future is dropped, so it begins no further write. Only a write that may already be in a
 //! log is awaited beyond the call, so that [`super::places`] can delete its key.
+//!
+//! A client's key in the queue is its *place*. Two calls with the same lease share one key, so a [`Claim`]
+//! tracks each write of it. The key is deleted when its last claim is dropped, unless a call has invoked
+//! [`Claim::keep`].
 
 use std::sync::Arc;
 
@@ -38,6 +42,7 @@ pub(super) struct LockWaiter<H: LockHost> {
     was_free: bool,
     /// The claim of the last successful write of the key.
     claim: Claim<H>,
+    /// The call's reservation in the budget, which the task of a pending write shares.
     memory: Arc<StreamBuffer>,
 }
 
@@ -73,6 +78,7 @@ impl<H: LockHost> LockWaiter<H> {
         joined.ok_or_else(|| nested(engine::Error::Timeout))?.map(|()| waiter)
     }
 
+    /// Creates the client's key, or rewrites it if it exists. Retries if the queue changes in between.
     async fn take_place(&mut self, lease: i64, value: &Bytes) -> Result<(), Error> {
         let name = self.name.clone();
         let key = self.key.clone();
@@ -121,6 +127,7 @@ impl<H: LockHost> LockWaiter<H> {
     ) -> Result<TxnResponse, Error> {
         let mut claim = Claim::new(&self.session, &self.key);
         let memory = Arc::clone(&self.memory);
+        // If the call is canceled, the guard is dropped, and the task then proposes nothing further.
         let link = CallerLink::default();
         let _caller = link.guard();
         let task_link = link.clone();
@@ -129,10 +136,13 @@ impl<H: LockHost> LockWaiter<H> {
             let response = claim.session.write(request, &task_link).await?;
             if response.succeeded {
                 let written = txn::revision(response.header.as_ref());
+                // The claim records the key's create revision, and the revision of this write unless the key
+                // holds the lock.
                 claim.take(created.unwrap_or(written), (!is_oldest).then_some(written));
             }
             Ok((response, claim))
         });
+        // If the leader is lost, the call fails at once, while the task keeps waiting for the outcome.
         let lost = async {
             link.lost().await;
             Ok(Err(nested(engine::Error::TimeoutLeaderFail)))
@@ -164,6 +174,7 @@ impl<H: LockHost> LockWaiter<H> {
                 return Err(Error::SessionExpired);
             };
             let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
+                // `controls` is true if only this member could delete the key, and has not begun to.
                 if !self.is_protected && !self.claim.controls(own.mod_revision) {
                     // A call at another member has the same key. It must not delete the key when it is
                     // canceled, and it may have returned with the lock already. After any further write,

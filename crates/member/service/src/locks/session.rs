@@ -41,6 +41,7 @@ impl<H> Clone for Session<H> {
     }
 }
 
+/// Wraps the error of an inner request, so that its client gets the gRPC code that etcd returns for it.
 pub(super) fn nested(error: impl Into<Error>) -> Error {
     Error::Nested(Box::new(error.into()))
 }
@@ -186,6 +187,7 @@ impl<H: LockHost> Session<H> {
     pub(super) fn watch(&self, watchers: &[WatchCreateRequest]) -> H::Watch {
         let stream = Arc::clone(&self.host).open_watch();
         for request in watchers {
+            // The callback accepts any memory for the watchers, since the call has reserved it already.
             watches::create(&*self.host, &stream, Ok(self.identity.clone()), request, |_| true);
         }
         stream

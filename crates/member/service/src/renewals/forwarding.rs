@@ -18,8 +18,8 @@ use crate::consensus::read_keys;
 use crate::leases::{RETRY_INTERVAL, request_from_leader};
 
 /// Batches can overlap: the next one is sent before the response to the last has arrived. This is the
-/// shortest time between them. A nearby leader responds sooner than this, and so gets one large batch at a
-/// time.
+/// shortest time between two overlapping batches. If the leader responds within this time, the next batch is
+/// sent at once, so only one batch is in flight at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
 /// The gap after a batch grows by this much for each client request in it. Under high load, batches therefore
@@ -35,7 +35,7 @@ pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
 struct RenewalQueue {
     waiting: VecDeque<QueuedRenewals>,
     /// Whether a task runs [`forward`].
-    is_served: bool,
+    has_forwarder: bool,
     /// The number of batches in flight, over all forwarding tasks.
     in_flight: u32,
 }
@@ -50,7 +50,7 @@ impl ForwardedRenewals {
     pub(super) fn add(&self, ids: Vec<i64>, sender: oneshot::Sender<Vec<Renewed>>) -> bool {
         let mut queue = self.0.lock();
         queue.waiting.push_back(QueuedRenewals { ids, sender });
-        !std::mem::replace(&mut queue.is_served, true)
+        !std::mem::replace(&mut queue.has_forwarder, true)
     }
 
     /// Removes the renewals for the next request to the leader. `None` if none wait, so the task must exit.
@@ -64,7 +64,7 @@ impl ForwardedRenewals {
             leases <= MAX_FORWARDED
         };
         let count = queue.waiting.iter().take_while(fits).count();
-        queue.is_served = count > 0;
+        queue.has_forwarder = count > 0;
         queue.in_flight += u32::from(count > 0);
         (count > 0).then(|| queue.waiting.drain(..count).collect())
     }
@@ -97,6 +97,7 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
         match host.status().is_leader() {
             _ if is_abandoned() => None,
             true => renew_as_leader(host, ids, None).await.ok(),
+            // This member and the leader together are a quorum, as in a cluster of three.
             false if host.status().completes_quorum() => renew_during_round(host, ids, limit).await,
             false => host.renew_at_leader(ids, None, limit).await,
         }

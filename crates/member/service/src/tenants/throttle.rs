@@ -41,9 +41,11 @@ const MEMBERS: u64 = 3;
 
 /// A write that is to be admitted, as seen by one of the tenants that it affects.
 pub(super) struct Attempt {
+    /// An upper bound for the bytes of the versions that the write creates.
     pub(super) bytes: u64,
     /// The bytes of the tenant's other writes that this process has admitted, and not applied yet.
     pub(super) in_flight: u64,
+    /// How long the write has been delayed so far.
     pub(super) waited: Duration,
     /// The time that counts as already waited for the limit on space. It is [`LONGEST_WAIT`] if kept history
     /// can still be removed.
@@ -60,7 +62,9 @@ pub(super) struct Throttle(Mutex<Recent>);
 struct Recent {
     /// The tenant's prefix, its write rate, and the bytes of all its versions at the last measurement.
     measured: Option<(Bytes, u64, u64)>,
+    /// All writes of the tenant, for its write rate.
     all: Bucket,
+    /// The small writes that were admitted on their own allowance.
     small: Bucket,
 }
 
@@ -120,6 +124,7 @@ impl Throttle {
         }
         let mut recent = self.0.lock();
         let sizes = host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix));
+        // The tombstones of deleted keys are subtracted, so that deleting does not count as writing.
         let written = sizes.version_bytes.saturating_sub(sizes.deleted_bytes);
         match recent.measured.replace((tenant.prefix.clone(), tenant.write_rate, written)) {
             // A compaction between two measurements shrinks the versions, so the writes of that interval may
@@ -183,12 +188,14 @@ fn delay(
         return Duration::MAX;
     }
     let own = own();
+    // A tenant whose old versions are smaller than the space that is left is not the cause of the shortage.
     let matters = |old_versions: &OldVersions| old_versions.old_bytes > left;
     if !matters(&own) {
         return Duration::ZERO;
     }
     let highest = all.filter(matters).map(OldVersions::ratio).fold(own.ratio(), f64::max);
     let margin = (widest_margin as f64 * own.ratio() / highest).min(own.old_bytes as f64 / 2.0);
+    // The pressure is 0 when twice the margin is left, and 1 when only the margin is left.
     let pressure = 2.0 - left as f64 / margin;
     if pressure >= 1.0 { Duration::MAX } else { LONGEST_WAIT.mul_f64(pressure.max(0.0)) }
 }
@@ -233,7 +240,7 @@ mod tests {
     fn a_busy_client_does_not_overtake_a_waiting_write_until_that_is_refused() {
         let mut bucket = Bucket::default();
         let mut clients = [(750.0, Duration::ZERO), (25.0, Duration::ZERO)];
-        for now in (0..2_000).map(|retry| retry * super::super::RETRY) {
+        for now in (0..2_000).map(|retry| retry * super::super::RETRY_INTERVAL) {
             for (bytes, since) in &mut clients {
                 assert!(now - *since < LONGEST_WAIT, "{bytes} bytes at {now:?}");
                 if bucket.has_room(now, 1_000, 0, now - *since) {

@@ -31,6 +31,7 @@ pub struct WatchRights {
     /// The number of streams that the round has not checked yet. They are the streams after `last` in ID
     /// order, wrapping around at the end.
     left: usize,
+    /// The stream whose check was completed last.
     last: Option<StreamId>,
     users: BTreeMap<Identity, User>,
     streams: BTreeMap<StreamId, OpenStream>,
@@ -40,6 +41,7 @@ struct User {
     /// [`Auth::changes`] when `readable` was determined.
     seen: u64,
     readable: Readable,
+    /// The number of the user's streams.
     streams: usize,
 }
 
@@ -135,6 +137,8 @@ impl WatchRights {
         }
         if let Some(from) = open.unchecked {
             let permits = |range: &_| readable.covers_range(range);
+            // Cancels the watchers from the ID `from` on that are not permitted. Returns the ID at which to
+            // continue if the budget runs out.
             open.unchecked = hub.revoke(stream, from, budget, permits, &self.reason, revision);
         }
         if open.unchecked.is_none()
@@ -148,6 +152,7 @@ impl WatchRights {
     /// Sets the user who owns the watchers of a stream. Returns the keys that the user may read.
     pub fn set_user(&mut self, auth: &Auth, stream: StreamId, identity: Identity) -> Readable {
         if self.streams.get(&stream).is_none_or(|open| open.user != identity) {
+            // If the stream had another user, its watchers must be checked against the new one.
             let had_other = self.remove(stream);
             let new = || User::new(auth, &identity);
             let user = self.users.entry(identity.clone()).or_insert_with(new);

@@ -5,7 +5,7 @@
 //! - It ignores the header `Authorization`, which a proxy with basic authentication uses. The token is in
 //!   `Grpc-Metadata-Token`.
 //! - The browser's certificate identifies the user.
-//! - The entries of the log have their [undo commands](super::undo).
+//! - The entries of the change log (the `Log` RPC) include their [undo commands](super::undo).
 //!
 //! A browser presents its certificate for requests of any page. So each request must have the header
 //! `Cairn-Console`, which other origins cannot send: their preflight request is refused.
@@ -23,11 +23,11 @@ use crate::json::{self, CertificateIsUser};
 /// The prefix of the paths.
 pub(crate) const PREFIX: &str = api::access::Route::ConsoleApi.path();
 
-const MARKER: &str = "cairn-console";
+const CONSOLE_HEADER: &str = "cairn-console";
 
 /// The paths that change data. Edits are transactions that compare the key's revision. A new key with a TTL
 /// also needs a lease, and a lock is released by revoking its lease.
-const WRITES: [&str; 3] = ["kv/txn", "lease/grant", "lease/revoke"];
+const WRITE_PATHS: [&str; 3] = ["kv/txn", "lease/grant", "lease/revoke"];
 
 /// The facts about the member and the connection that [`translate`] needs.
 #[derive(Clone, Copy)]
@@ -50,8 +50,11 @@ pub(crate) struct Context<'a> {
 /// why signing in fails, so they are sent without a login. That reveals nothing new, because `/metrics` has
 /// these IDs too. Names and URLs are not sent.
 pub(crate) fn outage(member: &Member) -> Option<Vec<String>> {
+    // A replica has no connections to members, so it reports none as missing. `active_since` is `None` for a
+    // peer that is not connected.
     let is_missing =
         |id: u64| id != member.id() && !member.replication.is_replica() && member.active_since(id).is_none();
+    // The leader's ID is 0 while there is none.
     (member.raft().leader() == 0).then(|| {
         member.cluster().members.keys().filter(|id| is_missing(**id)).map(|id| format!("{id:x}")).collect()
     })
@@ -63,11 +66,12 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
     if request.method() != Method::POST {
         return Some(not_allowed(&Method::POST));
     }
-    if !request.headers().contains_key(MARKER) {
+    if !request.headers().contains_key(CONSOLE_HEADER) {
         return Some(error(StatusCode::FORBIDDEN, "the header Cairn-Console is missing"));
     }
     let user = context.common_name.filter(|name| !name.is_empty() && is_direct(request));
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+    // `session` is no RPC. It returns the facts that the page needs when it starts.
     if path == "session" {
         let session = json!({
             "writes": context.writes,
@@ -80,7 +84,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
         });
         return Some(reply(StatusCode::OK, "application/json", session.to_string()));
     }
-    let is_write = WRITES.contains(&path);
+    let is_write = WRITE_PATHS.contains(&path);
     if is_write && !context.writes {
         return Some(error(
             StatusCode::FORBIDDEN,
@@ -97,6 +101,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
     *request.uri_mut() = target;
     request.headers_mut().remove(AUTHORIZATION);
     if user.is_some() {
+        // This marker makes the gateway authenticate the request by the connection's certificate.
         request.extensions_mut().insert(CertificateIsUser);
     }
     None
@@ -108,8 +113,9 @@ pub(crate) fn is_for_log(request: &Request<()>) -> bool {
 }
 
 /// Whether the connection appears to come directly from the browser, because a proxy's certificate must not
-/// sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that does so too, and adds no
-/// header, gains nothing here: it could also pass gRPC, for which its certificate counts anyway.
+/// sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that uses HTTP/2 too, and adds
+/// no header, is mistaken for a browser. That opens no new access: such a proxy could also forward gRPC
+/// calls, which are authenticated by its certificate anyway.
 fn is_direct(request: &Request<()>) -> bool {
     request.version() == Version::HTTP_2 && !has_proxy_header(request)
 }
@@ -130,7 +136,7 @@ mod tests {
     };
 
     fn post(path: &str) -> http::request::Builder {
-        Request::post(format!("{PREFIX}{path}")).version(Version::HTTP_2).header(MARKER, "1")
+        Request::post(format!("{PREFIX}{path}")).version(Version::HTTP_2).header(CONSOLE_HEADER, "1")
     }
 
     fn status(request: http::request::Builder, context: Context<'_>) -> Option<u16> {

@@ -38,9 +38,12 @@ fn add_commands(text: &[u8]) -> Option<String> {
 }
 
 fn undo(entry: &LogEntry) -> Option<Value> {
+    // The closure decides which key prefixes belong to Kubernetes: only its default one.
     let mut command = Command::of_entry(entry, |root| root == kubernetes::ROOT.as_bytes())?;
     let note = match command.keys {
+        // The command restores a whole Kubernetes Namespace or CustomResourceDefinition, and needs no note.
         Keys::Container(_) => None,
+        // The entry is the revocation or expiry of a lease, and needs no note.
         _ if entry.lease != 0 => None,
         // An entry that only deleted keys is undone like with the console's Undo button: the keys return with
         // their leases, if those are still alive.
@@ -50,6 +53,7 @@ fn undo(entry: &LogEntry) -> Option<Value> {
         }
         _ => Some(SKIPS_LEASED),
     };
+    // The page inserts the flags for the connection between these two parts of the command line.
     let (before, after) = command.around_connection();
     Some(json!({ "before": before, "after": after, "note": note }))
 }

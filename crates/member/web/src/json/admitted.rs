@@ -19,7 +19,7 @@ use crate::json::split::Text;
 use crate::json::translate;
 
 /// A body of at most this many bytes needs no reservation.
-const SHORT: usize = 4 << 10;
+const MAX_UNRESERVED_BYTES: usize = 4 << 10;
 
 /// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in
 /// the WAL's buffer.
@@ -46,11 +46,13 @@ pub(super) async fn parse(
     kind: &MessageDescriptor,
     Text { bytes, parsed }: Text,
 ) -> Result<Bytes, Status> {
+    // `bytes` is the JSON text, and `parsed` an estimate of the memory that its parsed form needs.
     let length = bytes.len();
-    let keys = (bytes.len() + parsed) / BYTES_PER_KEY;
-    if keys <= LONG_PARSE_KEYS {
-        if keys >= PACED_KEYS {
-            Box::pin(budget.pace(client, keys)).await;
+    let cost_in_keys = (bytes.len() + parsed) / BYTES_PER_KEY;
+    if cost_in_keys <= LONG_PARSE_KEYS {
+        // Work below this cost is too short to be worth pacing.
+        if cost_in_keys >= PACED_KEYS {
+            Box::pin(budget.pace(client, cost_in_keys)).await;
         }
         return translate::to_protobuf(kind, &bytes);
     }
@@ -61,10 +63,11 @@ pub(super) async fn parse(
             parsed >> 20
         )));
     }
+    // The permit for the received text is enlarged by the memory of the parsed form.
     let received = std::mem::take(&mut *reservation.lock());
     let mut permit =
         Box::pin(budget.enlarge_request(client, received, length, parsed)).await.map_err(refusal)?;
-    let turn = Box::pin(budget.reserve(Resource::Reads, client, keys, 0)).await.map_err(refusal)?;
+    let turn = Box::pin(budget.reserve(Resource::Reads, client, cost_in_keys, 0)).await.map_err(refusal)?;
     let kind = kind.clone();
     let reservation = Arc::clone(reservation);
     let parse = tokio::task::spawn_blocking(move || {
@@ -100,9 +103,12 @@ pub(super) struct Admitted<B> {
 }
 
 enum State<B> {
+    /// At most [`MAX_UNRESERVED_BYTES`] bytes have arrived, so nothing is reserved yet.
     Short,
-    /// The request waits for memory. The frame is the one that has made the body longer than [`SHORT`].
+    /// The request waits for memory. The frame is the one that has made the body longer than
+    /// [`MAX_UNRESERVED_BYTES`].
     Waiting(BoxFuture<'static, Result<(Permit, Option<B>), Overloaded>>, Option<Frame<Bytes>>),
+    /// The memory is reserved. The `Upload` tracks the request's progress, and detects a client that stalls.
     Reserved(transport::Upload),
 }
 
@@ -124,14 +130,19 @@ impl<B: Body + Send + 'static> Admitted<B> {
         (admitted, reservation)
     }
 
+    /// Returns a future that waits for the request's memory. It takes the body, and returns it with the
+    /// permit.
     fn reserve(&mut self) -> BoxFuture<'static, Result<(Permit, Option<B>), Overloaded>> {
         let budget = self.budget.clone();
         let client = self.client.clone();
         let length = self.length;
         let mut body = self.body.take();
+        // While the request waits, the client can send at most one HTTP/2 window of it.
         let queued = length.min(budget.window_of(&client.connection));
         Box::pin(async move {
             let memory = budget.reserve(Resource::Requests, &client, COPIES * length, queued);
+            // The downcast succeeds for the body of an HTTP request. `wait_for_memory` may read such a body
+            // ahead, so that it does not block other streams of its connection.
             let permit = match <dyn Any>::downcast_mut(&mut body) {
                 Some(Some(body)) => {
                     transport::wait_for_memory((&budget, &client.connection), body, length, memory).await??
@@ -179,7 +190,7 @@ where
             if let State::Reserved(upload) = &mut this.state {
                 upload.progress(bytes);
             }
-            if this.received <= SHORT || !matches!(this.state, State::Short) {
+            if this.received <= MAX_UNRESERVED_BYTES || !matches!(this.state, State::Short) {
                 return Poll::Ready(Some(Ok(frame)));
             }
             this.state = State::Waiting(this.reserve(), Some(frame));

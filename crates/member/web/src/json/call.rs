@@ -31,7 +31,7 @@ use crate::json::routes::Route;
 use crate::json::{admitted, translate};
 
 /// The prefix of HTTP headers that are gRPC metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// As in etcd, marks calls of the gateway for the services.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
@@ -53,7 +53,7 @@ const STEPS_PER_WRITE: usize = 2;
 const BYTES_PER_KEY: usize = 8;
 
 /// The bytes before each message of a stream of responses: a flag, and the length.
-const PREFIX: usize = 5;
+const MESSAGE_PREFIX_BYTES: usize = 5;
 
 /// Starts a call.
 pub(super) async fn begin(
@@ -71,13 +71,14 @@ pub(super) async fn begin(
     };
     let mut metadata = metadata(request.headers());
     if request.extensions().get::<super::CertificateIsUser>().is_some() {
+        // Without this header, the services authenticate the call by the connection's certificate.
         metadata.remove(GATEWAY);
     }
     let mut extensions = request.extensions().clone();
     if let Some(memory) = memory {
         extensions.insert(memory);
     }
-    if empty.is_measured() {
+    if empty.needs_length() {
         extensions.insert(WantsPreviews);
     }
     let call = services.call(route.method, metadata, extensions, messages);
@@ -127,11 +128,11 @@ fn timeout(value: &HeaderValue) -> Result<Option<Duration>, Status> {
 }
 
 /// Builds the metadata of a call from the headers of the HTTP request: the token, the headers that identify
-/// the client, and those with the prefix [`METADATA`].
+/// the client, and those with the prefix [`METADATA_PREFIX`].
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
-        let name = match name.as_str().strip_prefix(METADATA) {
+        let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             // These headers describe gRPC's own encoding, which a JSON client must not set.
             Some(name) if name.starts_with("grpc-") || name == "content-type" || name == "te" => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
@@ -170,11 +171,17 @@ pub(super) struct JsonResponses {
     kind: Kind,
     /// The converter of the long response that is in progress, if there is one.
     converter: Option<Converter>,
+    /// Present over HTTP/1.1. The response's length is announced through it, so that the response becomes one
+    /// chunk.
     pub(super) chunk: Option<LongChunk>,
+    /// Present over a WebSocket. The response's length is announced through it, so that the response becomes
+    /// one frame.
     pub(super) frame: Option<LongFrame>,
+    /// Present during the first pass over a response.
     measurement: Option<Box<Measurement>>,
     /// The bytes of text of the next response, once it is measured.
     total: Option<usize>,
+    /// The error with which the call has failed before any response. It is returned first.
     refused: Option<Status>,
     /// The stream of responses from `grpc`, or None once it has ended.
     body: Option<Body>,
@@ -185,7 +192,7 @@ pub(super) struct JsonResponses {
     /// The length of the message that starts the buffer, if it is known.
     length: Option<usize>,
     /// The bytes of text since the connection last had a turn to write.
-    gathered: usize,
+    unwritten_text: usize,
     /// What the next step waits for.
     pause: Option<BoxFuture<'static, ()>>,
     budget: Budget,
@@ -210,7 +217,7 @@ impl JsonResponses {
             source: Bytes::new(),
             buffer,
             length: None,
-            gathered: 0,
+            unwritten_text: 0,
             pause: None,
             budget: budget.clone(),
             client: admitted::client(request),
@@ -219,7 +226,7 @@ impl JsonResponses {
     }
 
     /// Whether the transport needs the length of a response first. HTTP/1.0 and HTTP/2 do not.
-    fn is_measured(&self) -> bool {
+    fn needs_length(&self) -> bool {
         self.chunk.is_some() || self.frame.is_some()
     }
 
@@ -243,8 +250,8 @@ impl JsonResponses {
             }
             self.source = Bytes::new();
             let Some(body) = &mut self.body else {
-                let is_cut = self.converter.take().is_some();
-                return Poll::Ready(is_cut.then(|| Err(Status::internal("a response is incomplete"))));
+                let is_truncated = self.converter.take().is_some();
+                return Poll::Ready(is_truncated.then(|| Err(Status::internal("a response is incomplete"))));
             };
             if let Some(deadline) = &mut self.deadline
                 && deadline.as_mut().poll(context).is_ready()
@@ -275,11 +282,14 @@ impl JsonResponses {
     /// Moves the next bytes of the source to the buffer, once the socket has room and it is this connection's
     /// turn.
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // The budget is critical when the process is close to its memory limit.
         let is_scarce = self.budget.is_critical();
         let step = if is_scarce { SHORT_STEP } else { STEP };
         let length = step.min(self.source.len());
-        let must_write = self.gathered >= STEPS_PER_WRITE * step;
+        let must_write = self.unwritten_text >= STEPS_PER_WRITE * step;
         let keys = length / BYTES_PER_KEY;
+        // Pause if the gathered text must be written first, if the step is costly enough to be paced, or if
+        // the socket is full.
         if self.pause.is_none() && (must_write || keys >= PACED_KEYS || self.client.connection.is_blocked()) {
             let budget = self.budget.clone();
             let client = self.client.clone();
@@ -296,7 +306,7 @@ impl JsonResponses {
             self.pause = None;
         }
         if must_write {
-            self.gathered = 0;
+            self.unwritten_text = 0;
         }
         self.buffer.extend_from_slice(&self.source[..length]);
         self.source.advance(length);
@@ -327,21 +337,27 @@ impl JsonResponses {
         let mut text = Vec::new();
         if self.converter.is_none() {
             while self.length.is_none()
-                && let Some(&prefix @ [_, a, b, c, d]) = self.buffer.first_chunk::<PREFIX>()
+                && let Some(&prefix @ [_, a, b, c, d]) = self.buffer.first_chunk::<MESSAGE_PREFIX_BYTES>()
             {
                 match prefix {
+                    // This special prefix announces that the next message is a preview, which is only
+                    // measured.
                     PREVIEW => self.measurement = Some(Box::default()),
                     _ => self.length = Some(u32::from_be_bytes([a, b, c, d]) as usize),
                 }
-                self.buffer.advance(PREFIX);
+                self.buffer.advance(MESSAGE_PREFIX_BYTES);
             }
             let buffered = self.buffer.len();
+            // A long message is converted as soon as any of it is there, and a short one only once it is
+            // complete.
             let Some(length) =
                 self.length.take_if(|length| *length > LONG && buffered > 0 || *length <= buffered)
             else {
                 return Ok(None);
             };
-            let is_unmeasured = self.is_measured() && self.measurement.is_none() && self.total.is_none();
+            // If the rest of the message is in `source`, both passes can run here. The current position is
+            // saved for the second pass.
+            let is_unmeasured = self.needs_length() && self.measurement.is_none() && self.total.is_none();
             let ends_in_source = (buffered + 1..=buffered + self.source.len()).contains(&length);
             if is_unmeasured && ends_in_source {
                 let start = Some((length, self.buffer.clone(), self.source.clone()));
@@ -361,7 +377,7 @@ impl JsonResponses {
             // The empty buffer is replaced, because it would keep the memory of the message.
             self.buffer = BytesMut::new();
         }
-        self.gathered += text.len();
+        self.unwritten_text += text.len();
         Ok((!text.is_empty()).then_some(text))
     }
 }

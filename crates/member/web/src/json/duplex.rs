@@ -20,6 +20,7 @@ use tokio_websockets::{Error, Message, WebSocketStream};
 
 use crate::json::metered::Metered;
 
+/// A WebSocket whose socket reserves memory for each message while it arrives.
 type Stream = WebSocketStream<Metered>;
 
 /// The first byte of a frame that contains a whole text message: the FIN bit and the text opcode.
@@ -36,6 +37,7 @@ impl LongFrame {
         *self.0.lock() = Some(length);
     }
 
+    /// Returns and clears the announced length.
     pub(super) fn take(&self) -> Option<usize> {
         self.0.lock().take()
     }
@@ -45,24 +47,28 @@ impl LongFrame {
 pub(super) struct Duplex {
     stream: Mutex<Stream>,
     /// The bytes of the open frame that are not written yet.
-    left: AtomicUsize,
-    /// Set once the client has sent a close frame or an invalid one. No data may follow the response to that.
+    frame_bytes_left: AtomicUsize,
+    /// Set once the client has sent a close frame or an invalid one. The library then responds with a close
+    /// frame, after which no data may be sent.
     is_closing: AtomicBool,
 }
 
 impl Duplex {
     pub(super) fn new(stream: Stream) -> Duplex {
-        Duplex { stream: Mutex::new(stream), left: 0.into(), is_closing: false.into() }
+        Duplex { stream: Mutex::new(stream), frame_bytes_left: 0.into(), is_closing: false.into() }
     }
 
     /// The next message of the client.
     pub(super) async fn next(&self) -> Option<Result<Message, Error>> {
-        let next = poll_fn(|context| match self.left.load(Ordering::Relaxed) > 0 {
+        let next = poll_fn(|context| match self.frame_bytes_left.load(Ordering::Relaxed) > 0 {
             true => Poll::Pending,
             false => self.stream.lock().poll_next_unpin(context),
         });
         let next = next.await;
+        // The socket counts the bytes of the next message from zero.
         self.stream.lock().get_mut().end_message();
+        // Anything but an ordinary message closes the socket. A refusal by the budget is the exception,
+        // because its error must still be sent.
         if !matches!(&next, Some(Ok(message)) if !message.is_close()) && !self.is_refused() {
             self.is_closing.store(true, Ordering::Relaxed);
         }
@@ -78,18 +84,19 @@ impl Duplex {
     /// whole message.
     pub(super) async fn send(&self, text: Bytes, length: Option<usize>) -> Result<(), Error> {
         let mut rest = text;
-        if self.left.load(Ordering::Relaxed) == 0 {
+        if self.frame_bytes_left.load(Ordering::Relaxed) == 0 {
             poll_fn(|context| self.stream.lock().poll_flush_unpin(context)).await?;
             if self.is_closing.load(Ordering::Relaxed) {
                 return Err(Error::AlreadyClosed);
             }
             let length = length.unwrap_or(rest.len());
-            let head = head(length);
-            self.left.store(head.len() + length, Ordering::Relaxed);
-            rest = [&head, &rest[..]].concat().into();
+            let frame_header = frame_header(length);
+            self.frame_bytes_left.store(frame_header.len() + length, Ordering::Relaxed);
+            rest = [&frame_header, &rest[..]].concat().into();
         }
-        let left = self.left.load(Ordering::Relaxed).checked_sub(rest.len());
-        let left = left.ok_or_else(|| io::Error::other("a frame does not have its announced length"))?;
+        let frame_bytes_left = self.frame_bytes_left.load(Ordering::Relaxed).checked_sub(rest.len());
+        let frame_bytes_left =
+            frame_bytes_left.ok_or_else(|| io::Error::other("a frame does not have its announced length"))?;
         poll_fn(|context| {
             let mut stream = self.stream.lock();
             while !rest.is_empty() {
@@ -99,7 +106,7 @@ impl Duplex {
                 }
             }
             ready!(Pin::new(stream.get_mut()).poll_flush(context))?;
-            self.left.store(left, Ordering::Relaxed);
+            self.frame_bytes_left.store(frame_bytes_left, Ordering::Relaxed);
             // Wakes the task for its reader, which may have paused during the frame.
             context.waker().wake_by_ref();
             Poll::Ready(Ok(()))
@@ -114,18 +121,18 @@ impl Duplex {
 }
 
 /// The start of a server's frame, which has no mask.
-fn head(length: usize) -> Vec<u8> {
-    let mut head = vec![WHOLE_TEXT];
+fn frame_header(length: usize) -> Vec<u8> {
+    let mut frame_header = vec![WHOLE_TEXT];
     match length {
-        ..126 => head.put_u8(length as u8),
+        ..126 => frame_header.put_u8(length as u8),
         126..0x1_0000 => {
-            head.put_u8(126);
-            head.put_u16(length as u16);
+            frame_header.put_u8(126);
+            frame_header.put_u16(length as u16);
         }
         _ => {
-            head.put_u8(127);
-            head.put_u64(length as u64);
+            frame_header.put_u8(127);
+            frame_header.put_u64(length as u64);
         }
     }
-    head
+    frame_header
 }

@@ -13,20 +13,20 @@ pub(super) fn rewrite(kind: &MessageDescriptor, message: &mut Value) -> bool {
 }
 
 fn rewrite_fields(kind: &MessageDescriptor, fields: &mut Map<String, Value>) -> bool {
-    let mut is_new = false;
+    let mut has_changed = false;
     for (name, value) in fields {
         let field = kind.get_field_by_json_name(name).or_else(|| kind.get_field_by_name(name));
         let Some(field) = field.filter(|field| !field.is_map()) else { continue };
         match value {
             Value::Array(items) => {
                 for item in items {
-                    is_new |= rewrite_value(&field.kind(), item);
+                    has_changed |= rewrite_value(&field.kind(), item);
                 }
             }
-            value => is_new |= rewrite_value(&field.kind(), value),
+            value => has_changed |= rewrite_value(&field.kind(), value),
         }
     }
-    is_new
+    has_changed
 }
 
 fn rewrite_value(kind: &Kind, value: &mut Value) -> bool {
@@ -38,29 +38,29 @@ fn rewrite_value(kind: &Kind, value: &mut Value) -> bool {
         (Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64, Value::String(text))
             if text.contains(['.', 'e', 'E']) =>
         {
-            whole(text)
+            whole_number_digits(text)
         }
         _ => None,
     };
-    let is_new = text.is_some();
+    let has_changed = text.is_some();
     if let Some(text) = text {
         *value = Value::String(text);
     }
-    is_new
+    has_changed
 }
 
 /// The digits of a decimal number, if it is a whole one: 1200 for `1.2e3`.
-fn whole(text: &str) -> Option<String> {
+fn whole_number_digits(text: &str) -> Option<String> {
     let (sign, text) = text.strip_prefix('-').map_or(("", text), |text| ("-", text));
     let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (before, behind) = number.split_once('.').unwrap_or((number, ""));
-    let is_number =
-        !before.is_empty() && before.bytes().chain(behind.bytes()).all(|byte| byte.is_ascii_digit());
+    let (integer_part, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let is_number = !integer_part.is_empty()
+        && integer_part.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
     // The exponent is limited, because a 64-bit number has at most twenty digits.
     let exponent: i32 =
         exponent.parse().ok().filter(|exponent| is_number && (-20..=20).contains(exponent))?;
-    let mut digits = format!("{before}{behind}");
-    let mut zeros = exponent - i32::try_from(behind.len()).ok()?;
+    let mut digits = format!("{integer_part}{fraction}");
+    let mut zeros = exponent - i32::try_from(fraction.len()).ok()?;
     while zeros < 0 {
         // Digits after the point must be zeros.
         if digits.pop().is_some_and(|digit| digit != '0') {
@@ -96,7 +96,7 @@ mod tests {
             ("1.x", None),
             ("1e", None),
         ] {
-            assert_eq!(whole(text).as_deref(), digits, "{text}");
+            assert_eq!(whole_number_digits(text).as_deref(), digits, "{text}");
         }
     }
 }

@@ -12,9 +12,10 @@ use tonic::Status;
 pub(super) const LONG: usize = 4 << 10;
 
 /// The messages that have begun and not ended, the outermost first.
-pub(super) struct Converter(Vec<Open>);
+pub(super) struct Converter(Vec<OpenMessage>);
 
-struct Open {
+struct OpenMessage {
+    /// The JSON writer of this message.
     object: Object,
     /// The bytes of the message that are still to come, not counting those of a field that has begun.
     left: usize,
@@ -45,6 +46,7 @@ impl Field {
     fn read(bytes: &[u8]) -> Result<Option<Field>, Status> {
         let Some((tag, head)) = varint(bytes) else { return Ok(None) };
         let field = |head, length| Field { number: (tag >> 3) as u32, head, length };
+        // The wire types are: varint, 64 bits, length-delimited, and 32 bits.
         Ok(match tag & 7 {
             0 => varint(&bytes[head..]).map(|(_, length)| field(head, length)),
             1 => Some(field(head, 8)),
@@ -58,7 +60,7 @@ impl Field {
 impl Converter {
     /// Begins a message of `length` bytes.
     pub(super) fn begin(kind: Kind, length: usize, out: &mut Vec<u8>) -> Converter {
-        Converter(vec![Open::begin(kind, length, out)])
+        Converter(vec![OpenMessage::begin(kind, length, out)])
     }
 
     /// Converts and removes the complete fields in `input`. Returns true once the message has ended.
@@ -75,6 +77,8 @@ impl Converter {
             }
             let Some(Field { number, head, length }) = Field::read(input)? else { return Ok(false) };
             let left = open.left.checked_sub(head.saturating_add(length)).ok_or_else(malformed)?;
+            // A long field of bytes or of a message is opened now, and converted as it arrives. Any other
+            // field is converted once it is complete.
             let content = if length > LONG { open.object.begin_field(number, out) } else { None };
             let Some(content) = content else {
                 let Some(field) = input.get(..head + length) else { return Ok(false) };
@@ -86,7 +90,7 @@ impl Converter {
             open.left = left;
             input.advance(head);
             match content {
-                Content::Message(kind) => self.0.push(Open::begin(kind, length, out)),
+                Content::Message(kind) => self.0.push(OpenMessage::begin(kind, length, out)),
                 Content::Bytes => {
                     out.push(b'"');
                     open.string = Some(length);
@@ -97,9 +101,9 @@ impl Converter {
     }
 }
 
-impl Open {
-    fn begin(kind: Kind, left: usize, out: &mut Vec<u8>) -> Open {
-        Open { object: Object::begin(kind, Style::Protobuf, out), left, string: None }
+impl OpenMessage {
+    fn begin(kind: Kind, left: usize, out: &mut Vec<u8>) -> OpenMessage {
+        OpenMessage { object: Object::begin(kind, Style::Protobuf, out), left, string: None }
     }
 
     /// Writes what has arrived of an open string. Returns false if more input is needed.

@@ -13,9 +13,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A socket that fails to read if the budget has no room for the current message.
 pub(super) struct Metered {
     socket: TokioIo<Upgraded>,
+    /// The reservation for the longest message so far.
     buffer: StreamBuffer,
     /// The bytes that were read since the last message ended.
     received: usize,
+    /// Whether the budget has had no room for a message. All further reads fail then.
     is_refused: bool,
 }
 
@@ -24,6 +26,7 @@ impl Metered {
         Metered { socket, buffer, received: 0, is_refused: false }
     }
 
+    /// Call this after each complete message, so that the next one is counted from zero.
     pub(super) fn end_message(&mut self) {
         self.received = 0;
     }

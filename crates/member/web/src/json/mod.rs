@@ -69,11 +69,12 @@ const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
 const STREAM_BYTES: usize = 48 << 10;
 
 /// The prefix of the paths in etcd's beta versions, which is still accepted.
-const BETA: &str = "/v3beta/";
+const BETA_PREFIX: &str = "/v3beta/";
 
-/// Replaces the prefix [`BETA`] in the path of a request by [`PREFIX`].
+/// Replaces the prefix [`BETA_PREFIX`] in the path of a request by [`PREFIX`].
 pub(crate) fn rename<B>(request: &mut Request<B>) {
-    let Some(rest) = request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix(BETA))
+    let Some(rest) =
+        request.uri().path_and_query().and_then(|target| target.as_str().strip_prefix(BETA_PREFIX))
     else {
         return;
     };
@@ -134,13 +135,15 @@ impl Json {
         let Some(body) = body.take() else {
             return refusal::whole(&Status::internal("the request body was already consumed"));
         };
-        // A blocking call is canceled when its connection closes, because a client that has disconnected must
-        // not get a lock.
+        // A call that waits for other clients, such as `Lock`, is canceled as soon as its connection closes,
+        // because a client that has disconnected must not get a lock.
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>().filter(|_| route.method.blocks()) {
             open.cancel_on_close();
         }
         let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
+            // Lease renewals get priority in the budget, so that the watchers of their connection cannot
+            // crowd them out.
             let buffer = if route.method == api::Method::Watch { buffer } else { buffer.with_priority() };
             let buffer = match buffer.with_overhead(STREAM_BYTES) {
                 Ok(buffer) => buffer,
@@ -157,16 +160,20 @@ impl Json {
             .await
         } else {
             let client = admitted::client(request);
+            // `Admitted` reads a long body only once the budget has reserved memory for it.
             let (body, reservation) = Admitted::new(body, client.clone(), &self.budget, self.limit);
             let message = async {
-                // Further values are ignored.
+                // The method takes one request, so any JSON values after the first are ignored.
                 let value = Requests::new(body, route.input.clone(), self.limit).first().await?;
                 admitted::parse((&self.budget, &client), &reservation, &route.input, value).await
             };
             match message.await {
                 Ok(message) => {
-                    let is_long = reservation.lock().is_shared();
-                    let memory = is_long.then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
+                    // Only a long request reserves memory in the shared pool. That reservation is passed on
+                    // with the call, so that it lasts until the request is executed.
+                    let has_pool_reservation = reservation.lock().is_shared();
+                    let memory = has_pool_reservation
+                        .then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
                     call::begin(
                         (services, &self.budget),
                         route,
@@ -193,6 +200,8 @@ pub(crate) fn parse_response<M: prost::Message + Default>(method: api::Method, t
 
 /// The HTTP response of a unary method.
 async fn one(mut responses: JsonResponses) -> Response<Body> {
+    // A response of one piece is sent as it is, and a longer one as a streaming body. The last argument of
+    // `Results::new` is `is_stream`.
     match responses.next().await {
         Some(Ok(Piece { text, is_last: true, .. })) => success(Body::new(Full::new(Bytes::from(text)))),
         Some(Ok(first)) => success(Body::new(Results::new(Some(first), responses, false))),

@@ -17,6 +17,7 @@ use crate::json::{admitted, translate};
 pub(crate) struct Requests<B> {
     /// The HTTP body, or None once it has ended.
     body: Option<B>,
+    /// Splits the bytes of the body into JSON values.
     values: Splitter,
     kind: MessageDescriptor,
     /// The memory reservation of a stream. It is None for a single value, whose body reserves its own memory.
@@ -53,6 +54,7 @@ where
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
             if let Some(buffer) = &mut self.buffer {
+                // Reserve memory for the bytes of the value that has not arrived in full yet.
                 buffer.fit(self.values.incomplete()).map_err(admitted::refusal)?;
             }
             let Some(body) = &mut self.body else { return Poll::Ready(None) };
@@ -78,6 +80,7 @@ where
 
     fn encode(&mut self, value: &Text) -> Result<Bytes, Status> {
         if let Some(buffer) = &mut self.buffer {
+            // `parsed` is an estimate of the memory that parsing this value needs.
             buffer.fit(value.parsed).map_err(admitted::refusal)?;
         }
         translate::to_protobuf(&self.kind, &value.bytes)

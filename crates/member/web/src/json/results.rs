@@ -15,10 +15,12 @@ use crate::json::refusal;
 /// response aborts the body, so that no client mistakes a part for the whole. Over HTTP/1.1 each response is
 /// one chunk, since some clients parse chunk by chunk.
 pub(super) struct Results {
+    /// The first piece of JSON text, which the caller has read already to choose the HTTP status.
     first: Option<Piece>,
     /// The remaining responses, or None after the last one.
     responses: Option<JsonResponses>,
     is_stream: bool,
+    /// Whether a response has begun, and its last piece has not been sent.
     is_within_response: bool,
 }
 
@@ -28,6 +30,7 @@ impl Results {
         Self { first, responses: Some(responses), is_stream, is_within_response: false }
     }
 
+    /// Converts a piece of a response, or an error, to the next bytes of the body.
     fn text(&mut self, piece: Result<Piece, Status>) -> Result<Bytes, Status> {
         let Piece { text, is_last, total } = match piece {
             Ok(piece) => piece,
@@ -41,22 +44,25 @@ impl Results {
             }
         };
         let is_first = !std::mem::replace(&mut self.is_within_response, !is_last);
-        let (before, after): (&[u8], &[u8]) =
+        let (opening, closing): (&[u8], &[u8]) =
             if self.is_stream { (b"{\"result\":", b"}\n") } else { (b"", b"") };
+        // The first piece of a long response carries its `total` length. That is announced, so that the
+        // response becomes one HTTP chunk or one WebSocket frame. A WebSocket message has no final newline.
         if let Some(total) = total
             && let Some(responses) = &self.responses
         {
             if let Some(chunk) = &responses.chunk {
-                chunk.begin(before.len() + total + after.len());
+                chunk.begin(opening.len() + total + closing.len());
             } else if let Some(frame) = &responses.frame {
-                frame.begin(before.len() + total + after.trim_ascii_end().len());
+                frame.begin(opening.len() + total + closing.trim_ascii_end().len());
             }
         }
         if !self.is_stream {
+            // A unary call ends with the last piece of its only response.
             self.responses.take_if(|_| is_last);
             return Ok(text.into());
         }
-        Ok([if is_first { before } else { b"" }, &text, if is_last { after } else { b"" }].concat().into())
+        Ok([if is_first { opening } else { b"" }, &text, if is_last { closing } else { b"" }].concat().into())
     }
 }
 

@@ -41,10 +41,10 @@ const BEARER: &str = "Bearer";
 
 /// Whether a request is for a WebSocket.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
-    lists(headers, CONNECTION, "upgrade") && lists(headers, UPGRADE, "websocket")
+    header_lists(headers, CONNECTION, "upgrade") && header_lists(headers, UPGRADE, "websocket")
 }
 
-fn lists(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
+fn header_lists(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
     let lists = headers.get_all(name);
     let mut words = lists.iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));
     words.any(|other| other.trim().eq_ignore_ascii_case(word))
@@ -52,6 +52,7 @@ fn lists(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
 
 /// An accepted WebSocket, before the connection changes its protocol.
 pub(crate) struct WebSocket {
+    /// The POST request that the gateway serves in place of the handshake request.
     call: Request<()>,
     upgrade: OnUpgrade,
 }
@@ -65,7 +66,7 @@ impl WebSocket {
         }
         let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
         let is_key = STANDARD.decode(key).is_ok_and(|nonce| nonce.len() == 16);
-        if !is_key || !lists(headers, SEC_WEBSOCKET_VERSION, "13") {
+        if !is_key || !header_lists(headers, SEC_WEBSOCKET_VERSION, "13") {
             return (refusal(StatusCode::BAD_REQUEST), None);
         }
         let mut response = Response::new(Body::empty());
@@ -81,14 +82,18 @@ impl WebSocket {
         *call.method_mut() = Method::POST;
         *call.uri_mut() = request.uri().clone();
         call.headers_mut().extend(token(headers).map(|token| (AUTHORIZATION, token)));
+        // The call inherits the extensions that describe the client: its address, its account in the budget,
+        // its entry for `cairn clients`, and its certificate if that identifies the user.
         if let Some(address) = request.extensions().get::<grpc::ClientAddress>().copied() {
             call.extensions_mut().insert(address);
         }
         if let Some(connection) = request.extensions().get::<Connection>().cloned() {
             call.extensions_mut().insert(connection);
         }
-        if let Some(listed) = request.extensions().get::<std::sync::Arc<server::OpenConnection>>().cloned() {
-            call.extensions_mut().insert(listed);
+        if let Some(open_connection) =
+            request.extensions().get::<std::sync::Arc<server::OpenConnection>>().cloned()
+        {
+            call.extensions_mut().insert(open_connection);
         }
         if let Some(marker) = request.extensions().get::<super::CertificateIsUser>().copied()
             && let Some(certificate) = request.extensions().get::<grpc::ClientCertificate>().cloned()
@@ -101,6 +106,7 @@ impl WebSocket {
 
     /// Makes the call and sends its responses, until there are no more or the connection is closed.
     pub(crate) async fn serve(mut self, json: &Json, services: &Services) {
+        // `Metered` reserves memory for each message while it arrives.
         let upgraded = match self.upgrade.await {
             Ok(upgraded) => Metered::new(
                 TokioIo::new(upgraded),
@@ -112,11 +118,13 @@ impl WebSocket {
         let socket = Duplex::new(ServerBuilder::new().limits(limits).serve(upgraded));
         let (sender, body) = Channel::new(1);
         let reading = std::pin::pin!(read(&socket, sender));
-        let long = LongFrame::default();
-        self.call.extensions_mut().insert(long.clone());
+        // Through this extension, the response body announces the length of a message that it yields in
+        // several pieces.
+        let long_frame = LongFrame::default();
+        self.call.extensions_mut().insert(long_frame.clone());
         let responding = async {
             let response = json.respond(services, &self.call, &mut Some(body)).await;
-            write(response.into_body(), &long, &socket).await;
+            write(response.into_body(), &long_frame, &socket).await;
         };
         match futures_util::future::select(reading, std::pin::pin!(responding)).await {
             futures_util::future::Either::Left(((), _)) => {}
@@ -145,6 +153,7 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
             sender = None;
         }
     }
+    // Reading has ended because the budget had no room for a message.
     if let Some(sender) = sender.filter(|_| messages.is_refused()) {
         // The call ends with this error, which closes the socket.
         sender.abort(admitted::refusal(Overloaded));
@@ -154,13 +163,14 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
 
 /// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the
 /// socket.
-async fn write(mut body: Body, long: &LongFrame, socket: &Duplex) {
+async fn write(mut body: Body, long_frame: &LongFrame, socket: &Duplex) {
     while let Some(frame) = body.frame().await {
         // An error has cut a response short. Its frame must stay incomplete, so no close frame is sent.
         let Ok(frame) = frame else { return };
         let Ok(mut piece) = frame.into_data() else { continue };
+        // The gateway ends each response of a stream with a newline, which a WebSocket message does not need.
         piece.truncate(piece.len() - usize::from(piece.ends_with(b"\n")));
-        if socket.send(piece, long.take()).await.is_err() {
+        if socket.send(piece, long_frame.take()).await.is_err() {
             return;
         }
     }

@@ -23,7 +23,7 @@ pub(super) struct Text {
 pub(super) struct Splitter {
     buffer: BytesMut,
     /// How many bytes of `buffer` were scanned.
-    seen: usize,
+    scanned: usize,
     /// The number of open objects and arrays.
     depth: usize,
     /// [`Text::parsed`] of the bytes that were scanned.
@@ -49,7 +49,7 @@ enum State {
 impl Splitter {
     /// A splitter for values of up to `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
-        Self { buffer: BytesMut::new(), seen: 0, depth: 0, parsed: 0, state: State::Outside, limit }
+        Self { buffer: BytesMut::new(), scanned: 0, depth: 0, parsed: 0, state: State::Outside, limit }
     }
 
     /// Adds the next bytes.
@@ -59,7 +59,7 @@ impl Splitter {
 
     /// The bytes of the incomplete value, after [`Splitter::next`] has returned none.
     pub(super) fn incomplete(&self) -> usize {
-        self.seen
+        self.scanned
     }
 
     /// The next complete value.
@@ -67,7 +67,7 @@ impl Splitter {
     /// # Errors
     /// `ResourceExhausted` if the value is longer than the limit.
     pub(super) fn next(&mut self) -> Result<Option<Text>, Status> {
-        while let Some(&byte) = self.buffer.get(self.seen) {
+        while let Some(&byte) = self.buffer.get(self.scanned) {
             match self.state {
                 State::Outside if byte.is_ascii_whitespace() || BYTE_ORDER_MARK.contains(&byte) => {
                     self.buffer.advance(1);
@@ -84,7 +84,7 @@ impl Splitter {
                     b'}' | b']' => {
                         self.depth -= 1;
                         if self.depth == 0 {
-                            self.seen += 1;
+                            self.scanned += 1;
                             return Ok(Some(self.take()));
                         }
                     }
@@ -95,8 +95,8 @@ impl Splitter {
                     b'"' => self.state = State::Inside,
                     b'\\' => self.state = State::Escape,
                     _ => {
-                        let rest = &self.buffer[self.seen..];
-                        self.seen +=
+                        let rest = &self.buffer[self.scanned..];
+                        self.scanned +=
                             rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
                         continue;
                     }
@@ -105,7 +105,7 @@ impl Splitter {
                 State::Bare if byte.is_ascii_whitespace() => return Ok(Some(self.take())),
                 State::Bare => {}
             }
-            self.seen += 1;
+            self.scanned += 1;
         }
         if self.buffer.len() > self.limit {
             let found = self.buffer.len();
@@ -129,8 +129,8 @@ impl Splitter {
     }
 
     fn take(&mut self) -> Text {
-        let bytes = self.buffer.split_to(self.seen).freeze();
-        self.seen = 0;
+        let bytes = self.buffer.split_to(self.scanned).freeze();
+        self.scanned = 0;
         self.state = State::Outside;
         Text { bytes, parsed: std::mem::take(&mut self.parsed) }
     }

@@ -14,7 +14,7 @@ use crate::json::lenient;
 use crate::json::long::malformed;
 
 /// Unknown fields and names of enums are ignored: they may be from a later version.
-const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
+const PARSE_OPTIONS: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
 /// Converts a JSON value to an encoded message. `serde_json` limits the depth of its nesting.
 ///
@@ -29,9 +29,9 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
         return Ok(DynamicMessage::new(kind.clone()));
     }
     let mut source = Deserializer::from_slice(text);
-    let read = DynamicMessage::deserialize_with_options(kind.clone(), &mut source, &READ)
+    let read = DynamicMessage::deserialize_with_options(kind.clone(), &mut source, &PARSE_OPTIONS)
         .and_then(|message| source.end().map(|()| message))
-        .or_else(|error| reread(kind, text).unwrap_or(Err(error)));
+        .or_else(|error| parse_leniently(kind, text).unwrap_or(Err(error)));
     read.map_err(|error| {
         // Zero bytes suggest UTF-16, in which every second byte of Latin text is zero.
         let hint = if text.contains(&0) {
@@ -39,19 +39,19 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
         } else {
             ""
         };
-        let field = wrong_field(kind, text).unwrap_or_default();
+        let field = describe_invalid_field(kind, text).unwrap_or_default();
         Status::invalid_argument(format!("{field}{error}{hint}"))
     })
 }
 
 /// The beginning of an error message, which names the field whose value is refused, and the value.
-fn wrong_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
+fn describe_invalid_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
     /// The longest value that is shown, in bytes.
-    const SHOWN: usize = 100;
+    const MAX_SHOWN_BYTES: usize = 100;
     let mut track = Track::new();
     let mut source = Deserializer::from_slice(text);
     let tracked = serde_path_to_error::Deserializer::new(&mut source, &mut track);
-    DynamicMessage::deserialize_with_options(kind.clone(), tracked, &READ).err()?;
+    DynamicMessage::deserialize_with_options(kind.clone(), tracked, &PARSE_OPTIONS).err()?;
     let path = track.path();
     if path.iter().len() == 0 || path.iter().any(|part| matches!(part, Segment::Unknown)) {
         return None;
@@ -67,15 +67,19 @@ fn wrong_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
         };
     }
     let value = value.map(|value| value.to_string());
-    let shown = value.filter(|value| value.len() <= SHOWN).map(|value| format!(" {value}"));
+    let shown = value.filter(|value| value.len() <= MAX_SHOWN_BYTES).map(|value| format!(" {value}"));
     Some(format!("invalid value{} for field {path}: ", shown.unwrap_or_default()))
 }
 
-/// Parses the message again, if it has values that can be rewritten for the library.
-fn reread(kind: &MessageDescriptor, text: &[u8]) -> Option<Result<DynamicMessage, serde_json::Error>> {
+/// Rewrites values that `prost-reflect` refuses (base64 with line breaks, and whole numbers such as `"1e3"`),
+/// and parses the message again. `None` if there is no such value.
+fn parse_leniently(
+    kind: &MessageDescriptor,
+    text: &[u8],
+) -> Option<Result<DynamicMessage, serde_json::Error>> {
     let mut value = serde_json::from_slice(text).ok()?;
-    let is_new = lenient::rewrite(kind, &mut value);
-    is_new.then(|| DynamicMessage::deserialize_with_options(kind.clone(), value, &READ))
+    let was_rewritten = lenient::rewrite(kind, &mut value);
+    was_rewritten.then(|| DynamicMessage::deserialize_with_options(kind.clone(), value, &PARSE_OPTIONS))
 }
 
 /// Converts a message to JSON.

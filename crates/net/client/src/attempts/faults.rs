@@ -32,8 +32,8 @@ use crate::pool::Pool;
 use crate::watch::Watch;
 use crate::{Client, Inner, Settings};
 
-/// Paused time jumps to the next timer even while a socket is readable, so a timer of this length always
-/// runs.
+/// Paused time jumps to the next timer even while a socket is readable, so the test keeps a timer of this
+/// length running, which limits each jump.
 const TICK: Duration = Duration::from_millis(20);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -59,8 +59,11 @@ struct Case {
     begin: Instant,
     end: Instant,
     ttl: u32,
+    /// Whether the writes are sent as a proxy forwards them.
     is_forwarded: bool,
+    /// The puts that the members have executed.
     writes: Mutex<BTreeSet<Bytes>>,
+    /// The puts that were executed a second time.
     repeated: Mutex<Vec<Bytes>>,
 }
 
@@ -98,6 +101,7 @@ impl Case {
     }
 }
 
+/// Runs the mock member with the index `at` on a Unix socket.
 async fn member(case: Arc<Case>, at: usize, path: PathBuf) {
     let listen = async |accepts: bool| {
         let _ = std::fs::remove_file(&path);
@@ -149,6 +153,7 @@ async fn serve(case: Arc<Case>, at: usize, socket: UnixStream) {
         .await;
 }
 
+/// Encodes a message with gRPC's prefix of five bytes: the compression flag and the length.
 fn framed(message: &impl Message) -> Bytes {
     [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat().into()
 }
@@ -293,5 +298,6 @@ fn clients_survive_the_failure_of_a_member() {
     };
     let mut unknown = 0;
     let sample = testkit::seeds::each(0..200, |seed| unknown += run(seed));
+    // Runs further seeds if too few writes had an unknown outcome for the test to be meaningful.
     sample.pursue("writes with an unknown outcome", unknown, 10, run);
 }

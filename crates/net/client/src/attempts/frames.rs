@@ -25,6 +25,7 @@ const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 
+/// Builds an HTTP/2 frame whose payload consists of 32-bit words.
 fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
     let head = [0, 0, 4 * words.len() as u8, kind, 0, 0, 0, 0, stream];
     head.into_iter().chain(words.iter().flat_map(|word| word.to_be_bytes())).collect()
@@ -53,6 +54,8 @@ async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>
 
 #[tokio::test]
 async fn a_write_is_repeated_only_if_the_member_has_not_processed_it() {
+    // Each case has the server's frame, and the expected number of attempts. A GOAWAY's first word is the
+    // last stream that the server may have processed.
     let cases = [
         (frame(GOAWAY, 0, &[0, Reason::NO_ERROR.into()]), 2),
         (frame(RESET, 1, &[Reason::REFUSED_STREAM.into()]), 2),
@@ -101,6 +104,7 @@ async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -
         socket.read_exact(&mut vec![0; u16::from_be_bytes([head[1], head[2]]).into()]).await?;
         if head[3] == DATA && head[2] > 0 {
             streams.send(u32::from_be_bytes(head[5..].try_into().unwrap())).unwrap();
+            // The HPACK encoding of `:status: 200` and `grpc-status: 5`.
             let status = b"\x88\x00\x0bgrpc-status\x015";
             socket.write_all(&[&[0, 0, 16, HEADERS, 5], &head[5..], status].concat()).await?;
         }

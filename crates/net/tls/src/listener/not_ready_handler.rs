@@ -1,8 +1,8 @@
 //! Reports why a process does not serve yet, on a port that is bound already.
 //!
-//! Clients that connect early must notice nothing: a refusal would fail their requests, and a
-//! handshake would make them prefer this process to one that serves. So this handler peeks at the first
-//! bytes, and hands the connections that still wait, unread, to the listener once that listens.
+//! Ordinary clients that connect before the process serves must simply wait: a refusal would fail their
+//! requests, and a handshake would make them prefer this process to one that serves. So this handler peeks at
+//! the first bytes, and hands the connections that still wait, unread, to the listener once that listens.
 //!
 //! | first bytes | gets a response |
 //! |---|---|
@@ -32,10 +32,10 @@ use crate::{Socket, Stream};
 pub const INQUIRY: &str = "/cairn-waiting";
 
 /// How long the handler waits before it accepts connections. Most processes serve sooner, and never need it.
-const DELAY: Duration = Duration::from_millis(500);
+const START_DELAY: Duration = Duration::from_millis(500);
 
-/// For how long after [`DELAY`] a request for `/health` or `/metrics` still waits for the process, as it does
-/// while etcd elects its first leader.
+/// For how long after [`START_DELAY`] a request for `/health` or `/metrics` still waits for the process, as
+/// it does while etcd elects its first leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The time limit of a request and its response.
@@ -58,7 +58,8 @@ impl NotReadyHandler {
     pub(super) fn open(listener: Listener, reason: fn() -> String) -> io::Result<NotReadyHandler> {
         let (open, closed) = watch::channel(());
         let thread = thread::Builder::new().name("lobby".to_owned()).spawn(move || {
-            thread::park_timeout(DELAY);
+            // `close` unparks the thread, so this delay never holds up the listener.
+            thread::park_timeout(START_DELAY);
             if closed.has_changed().is_err() {
                 return Ok(Vec::new());
             }
@@ -119,20 +120,26 @@ async fn hold(
     mut closed: watch::Receiver<()>,
 ) -> Option<Incoming> {
     let (socket, mut acceptor) = incoming.into_tokio().ok()?;
-    if let Some(due) = while_open(&mut closed, due(&socket, patient_until)).await {
-        due.ok()?;
+    if let Some(waited) = while_open(&mut closed, wait_until_handled(&socket, patient_until)).await {
+        waited.ok()?;
         // The handshake is the port's own, so a port that requires a certificate requires it here too.
         let http1 = acceptor.for_http1();
+        // The handshake gets a duplicate of the socket, so that the original can still be handed to the
+        // listener.
         let handle = socket.share().ok()?;
         let mut stream = timeout(HANDSHAKE_TIME, http1.accept(handle)).await.ok()?.ok()?;
-        if let Some(due) = while_open(&mut closed, due_inside(&mut stream, &socket)).await {
-            due.ok()?;
+        if let Some(waited) = while_open(&mut closed, wait_until_handled_in_tls(&mut stream, &socket)).await {
+            waited.ok()?;
             tokio::spawn(async move {
+                // The original socket holds the connection's permit under the connection limit, until the
+                // response is sent.
                 let _permitted = socket;
                 timeout(RESPONSE_TIME, respond(stream, reason())).await
             });
             return None;
         }
+        // The handler was closed after the handshake, so the listener must continue this TLS session instead
+        // of starting one.
         acceptor = acceptor.continuing(stream);
     }
     let (stream, permit) = match socket {
@@ -153,23 +160,26 @@ async fn while_open<T>(closed: &mut watch::Receiver<()>, work: impl Future<Outpu
 }
 
 /// Completes when the connection is to get a response or a handshake, and fails when the client closes it.
-async fn due(socket: &Socket, patient_until: Instant) -> io::Result<()> {
+async fn wait_until_handled(socket: &Socket, patient_until: Instant) -> io::Result<()> {
+    // `HEAD` is the most bytes that are peeked at. `pause` sleeps briefly, and fails if the client has closed
+    // the connection.
     let mut head = vec![0; HEAD];
     loop {
         let length = socket.peek_into(&mut head).await?;
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
-        } else if is_due(&head[..length], Instant::now() < patient_until) {
+        } else if should_handle_now(&head[..length], Instant::now() < patient_until) {
             return Ok(());
         }
         pause(socket).await?;
     }
 }
 
-/// Like [`due`], for the request inside a TLS connection whose handshake is done. The request stays unread.
-async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
+/// Like [`wait_until_handled`], for the request inside a TLS connection whose handshake is done. The request
+/// stays unread.
+async fn wait_until_handled_in_tls(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
     if let Stream::Tls(stream, _) = stream {
-        while !is_due(stream.fill_buf().await?, false) {
+        while !should_handle_now(stream.fill_buf().await?, false) {
             pause(socket).await?;
         }
     }
@@ -177,12 +187,12 @@ async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
 }
 
 /// Whether a connection that begins with these bytes is handled now, by the table in the module's
-/// documentation.
-fn is_due(head: &[u8], is_patient: bool) -> bool {
+/// documentation. `is_patient` is true until [`PATIENCE`] has passed.
+fn should_handle_now(head: &[u8], is_patient: bool) -> bool {
     if let Some(hello) = Hello::of(head) {
         return hello.offers(INQUIRY) || hello.is_whole && !hello.is_grpc() && !is_patient;
     }
-    match top_of_path(head) {
+    match first_path_segment(head) {
         Some(INQUIRY | "/livez" | "/readyz") => true,
         Some("/health" | "/metrics") => !is_patient,
         _ => false,
@@ -190,7 +200,7 @@ fn is_due(head: &[u8], is_patient: bool) -> bool {
 }
 
 /// The first segment of the path of a `GET` or `HEAD`, with its leading slash.
-fn top_of_path(request: &[u8]) -> Option<&str> {
+fn first_path_segment(request: &[u8]) -> Option<&str> {
     let target = request.strip_prefix(b"GET ").or_else(|| request.strip_prefix(b"HEAD "))?;
     let end = target.iter().skip(1).position(|byte| b"/? ".contains(byte))?;
     str::from_utf8(&target[..=end]).ok()
@@ -200,7 +210,7 @@ fn top_of_path(request: &[u8]) -> Option<&str> {
 fn response(request: &[u8], reason: &str) -> String {
     const UNAVAILABLE: &str = "503 Service Unavailable";
     let quoted = serde_json::Value::from(reason);
-    let (status, body) = match top_of_path(request) {
+    let (status, body) = match first_path_segment(request) {
         Some(INQUIRY) => ("200 OK", format!("{INQUIRY} {reason}")),
         Some("/livez") => ("200 OK", "ok\n".to_owned()),
         Some("/readyz") => (UNAVAILABLE, format!("[-]started failed: {reason}\n")),

@@ -46,6 +46,7 @@ impl http_body::Body for CutShort {
             let mut trailers = HeaderMap::new();
             return Poll::Ready(match status.add_header(&mut trailers) {
                 Ok(()) => {
+                    // Removes the needless percent-encoding that tonic applies to the status message.
                     write_plain(&mut trailers);
                     Some(Ok(Frame::trailers(trailers)))
                 }

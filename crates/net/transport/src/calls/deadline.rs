@@ -16,7 +16,7 @@ use super::cut_short;
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The most bytes of the header's value, by gRPC's specification: eight digits and a unit.
-const LONGEST: usize = 9;
+const MAX_TIMEOUT_BYTES: usize = 9;
 
 /// Removes the header, and returns the time that a call may last; none without a deadline.
 ///
@@ -43,7 +43,7 @@ fn read(value: &[u8]) -> Result<Duration, String> {
     if digits.is_empty() {
         return Err(format!("transport: timeout string is too short: {:?}", text()));
     }
-    if value.len() > LONGEST {
+    if value.len() > MAX_TIMEOUT_BYTES {
         return Err(format!("transport: timeout string is too long: {:?}", text()));
     }
     let unit = match unit {
@@ -70,6 +70,7 @@ pub fn exceeded() -> Status {
 /// The response to a call that missed its deadline.
 pub(crate) fn exceeded_response() -> Response<Body> {
     let mut response = exceeded().into_http();
+    // Removes the needless percent-encoding that tonic applies to the status message.
     super::message::write_plain(response.headers_mut());
     response
 }

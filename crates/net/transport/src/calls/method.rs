@@ -37,6 +37,7 @@ pub fn code_name(code: Code) -> &'static str {
 pub(super) struct MethodCounters {
     /// The method, the service, and the kind of RPC, such as `unary`.
     pub(super) labels: [&'static str; 3],
+    /// The calls that have started.
     pub(super) started: IntCounter,
     /// The completed calls, indexed by status code.
     pub(super) handled: [IntCounter; CODES.len()],
@@ -82,8 +83,8 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// Counts and logs a message that could not be received. `stream` is etcd's name for the kind of stream.
-    /// Does nothing if the client has canceled the call or disconnected.
+    /// Counts and logs a message that could not be received. `stream` is etcd's name for the kind of stream,
+    /// such as `watch`. Does nothing if the client has canceled the call or disconnected.
     pub fn failed_to_receive(&self, stream: &'static str, error: &Status) {
         let is_over = matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded);
         // A status with a source wraps an error of the connection, so the client has disconnected.

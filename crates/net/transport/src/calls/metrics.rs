@@ -28,14 +28,14 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 /// failure of a counter that is created by it.
 pub struct RpcMetrics {
     methods: HashMap<&'static str, Arc<MethodCounters>>,
-    requests: Requests,
+    requests: VersionCounters,
 }
 
 /// The header with the client's version of the API.
 const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 /// Calls by the client's version of the API.
-struct Requests {
+struct VersionCounters {
     all: IntCounterVec,
     /// For clients without a valid version: unary calls and streams.
     unknown: [IntCounter; 2],
@@ -44,29 +44,30 @@ struct Requests {
     versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
 }
 
-impl Requests {
+impl VersionCounters {
     /// The most versions that get counters of their own. Further versions count as unknown.
-    const MOST: usize = 64;
+    const MAX_VERSIONS: usize = 64;
 
     fn new(all: IntCounterVec) -> Self {
         let unknown = Self::of(&all, "unknown");
         Self { all, unknown, versions: RwLock::default() }
     }
 
+    /// The counters of one version: for unary calls, and for streams.
     fn of(all: &IntCounterVec, version: &str) -> [IntCounter; 2] {
         ["unary", "stream"].map(|kind| all.with_label_values(&[kind, version]))
     }
 
     fn counter(&self, is_unary: bool, headers: &HeaderMap) -> IntCounter {
         let kind = usize::from(!is_unary);
-        let Some(version) = headers.get(CLIENT_VERSION).and_then(is_version) else {
+        let Some(version) = headers.get(CLIENT_VERSION).and_then(version_text) else {
             return self.unknown[kind].clone();
         };
         if let Some(counters) = self.versions.read().get(version) {
             return counters[kind].clone();
         }
         let mut versions = self.versions.write();
-        if versions.len() >= Self::MOST && !versions.contains_key(version) {
+        if versions.len() >= Self::MAX_VERSIONS && !versions.contains_key(version) {
             return self.unknown[kind].clone();
         }
         versions.entry(version.to_owned()).or_insert_with(|| Self::of(&self.all, version))[kind].clone()
@@ -79,12 +80,13 @@ pub fn version_is_text(headers: &HeaderMap) -> bool {
 }
 
 /// The text of a header that consists of digits and dots.
-fn is_version(value: &HeaderValue) -> Option<&str> {
+fn version_text(value: &HeaderValue) -> Option<&str> {
     let text = value.to_str().ok().filter(|text| (1..=16).contains(&text.len()))?;
     text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.').then_some(text)
 }
 
-/// The counters of all calls with the same path and headers.
+/// The counters that a call increments. They depend only on its path and headers, so calls with equal heads
+/// share them.
 pub struct CallCounters {
     /// The method's counters, and the counter of the client's API version. `None` for an unknown method.
     method: Option<(Arc<MethodCounters>, IntCounter)>,
@@ -115,10 +117,10 @@ impl RpcMetrics {
             registry.register(Box::new(vector.clone())).expect("a metric name used once");
             vector
         };
-        const NAMES: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
-        let started = vector("grpc_server_started_total", "RPCs started.", &NAMES);
-        let received = vector("grpc_server_msg_received_total", "gRPC messages received.", &NAMES);
-        let sent = vector("grpc_server_msg_sent_total", "gRPC messages sent.", &NAMES);
+        const LABEL_NAMES: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
+        let started = vector("grpc_server_started_total", "RPCs started.", &LABEL_NAMES);
+        let received = vector("grpc_server_msg_received_total", "gRPC messages received.", &LABEL_NAMES);
+        let sent = vector("grpc_server_msg_sent_total", "gRPC messages sent.", &LABEL_NAMES);
         let failures = vector(
             "etcd_network_server_stream_failures_total",
             "Client streams that failed.",
@@ -131,8 +133,8 @@ impl RpcMetrics {
         );
         let handling = extensive.then(|| {
             let options = HistogramOpts::new("grpc_server_handling_seconds", "RPC latency.");
-            let vector =
-                HistogramVec::new(options.buckets(BUCKETS.to_vec()), &NAMES).expect("a valid metric name");
+            let vector = HistogramVec::new(options.buckets(BUCKETS.to_vec()), &LABEL_NAMES)
+                .expect("a valid metric name");
             registry.register(Box::new(vector.clone())).expect("a metric name used once");
             vector
         });
@@ -161,7 +163,7 @@ impl RpcMetrics {
                 (rpc.path(), Arc::new(counters))
             })
             .collect();
-        let requests = Requests::new(vector(
+        let requests = VersionCounters::new(vector(
             "etcd_server_client_requests_total",
             "Client requests, by the API version that the client reports.",
             &["type", "client_api_version"],
@@ -209,16 +211,21 @@ impl Call<'_> {
     /// Counts a call with its response. A unary or refused call is counted now, with the code in its headers.
     /// An open stream is counted when its body ends.
     pub fn finish(mut self, mut response: http::Response<Body>) -> http::Response<Body> {
+        // Removes the needless percent-encoding that tonic applies to the status message.
         write_plain(response.headers_mut());
+        // A status in the headers means that the call has failed, and that no body follows.
         let is_open = !response.headers().contains_key(Status::GRPC_STATUS);
         let Some(method) = self.method.take_if(|method| is_open && !method.is_unary()) else {
             self.end(code_in(response.headers()), Some(response.headers()));
             return response;
         };
+        // A server stream has exactly one request. Bidirectional streams count their own.
         method.messages.received.inc_by(method.is_server_stream().into());
         let method = Arc::clone(method);
         let began = self.began;
         let observer = self.observer.take();
+        // `OpenCall` counts the call as handled when the body ends, and `deadline::bind` interrupts the body
+        // at the deadline.
         let response = response.map(|body| Body::new(OpenCall::new(body, method, began, observer)));
         match self.deadline {
             Some(deadline) => deadline::bind(response, deadline),
@@ -226,6 +233,8 @@ impl Call<'_> {
         }
     }
 
+    /// Counts the call as handled with `code`, notifies the observer, and logs a slow unary call. Does
+    /// nothing if the call was counted already.
     fn end(&mut self, code: Code, headers: Option<&HeaderMap>) {
         let Some(method) = self.method.take() else { return };
         let took = self.began.elapsed();
@@ -242,6 +251,7 @@ impl Call<'_> {
         let CallCounters { slow, remote, .. } = *self.counters;
         if is_unary && (took > slow || tracing::enabled!(tracing::Level::DEBUG)) {
             let [name, service, _] = method.labels;
+            // `Stats` has the sizes of the request and the response, for the log line.
             let unknown = Stats::UNKNOWN;
             let stats = self.observer.as_ref().and_then(|observer| observer.stats()).unwrap_or(&unknown);
             log_call(&format!("/{service}/{name}"), took, slow, remote, stats);
@@ -283,6 +293,7 @@ impl Drop for Call<'_> {
         if self.method.is_some() && self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             self.end(Code::DeadlineExceeded, Some(deadline::exceeded_response().headers()));
         }
+        // `end` clears `method`, so this is a call that was dropped before any deadline.
         if let Some(method) = self.method {
             let took = self.began.elapsed();
             method.handled(Code::Cancelled, took);
@@ -400,9 +411,9 @@ mod tests {
         let count =
             |kind: &str, version: &str| metrics.requests.all.with_label_values(&[kind, version]).get();
         assert_eq!((count("unary", "3.7"), count("stream", "3.7"), count("unary", "unknown")), (2, 1, 4));
-        for minor in 0..2 * Requests::MOST {
+        for minor in 0..2 * VersionCounters::MAX_VERSIONS {
             start(put, Some(&format!("9.{minor}")));
         }
-        assert_eq!(metrics.requests.versions.read().len(), Requests::MOST);
+        assert_eq!(metrics.requests.versions.read().len(), VersionCounters::MAX_VERSIONS);
     }
 }

@@ -67,7 +67,7 @@ impl http_body::Body for OpenCall {
                 if let Some(trailers) = frame.trailers_ref() {
                     self.end(code_in(trailers), Some(trailers));
                 } else if let (Some(data), Some(messages)) = (frame.data_ref(), &mut self.messages) {
-                    let sent = messages.take(data);
+                    let sent = messages.count_messages(data);
                     self.method.messages.sent.inc_by(sent);
                 }
             }
@@ -104,7 +104,7 @@ struct MessageCounter {
 
 impl MessageCounter {
     /// How many messages begin in the next bytes. A message counts once its length is known.
-    fn take(&mut self, mut data: &[u8]) -> u64 {
+    fn count_messages(&mut self, mut data: &[u8]) -> u64 {
         let mut begun = 0;
         loop {
             let skipped = self.left.min(data.len());
@@ -137,7 +137,7 @@ mod tests {
         }
         for cut in 1..=body.len() {
             let mut counter = MessageCounter::default();
-            let count: u64 = body.chunks(cut).map(|piece| counter.take(piece)).sum();
+            let count: u64 = body.chunks(cut).map(|piece| counter.count_messages(piece)).sum();
             assert_eq!(count, 5, "in pieces of {cut}");
         }
     }

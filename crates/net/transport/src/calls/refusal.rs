@@ -21,6 +21,7 @@ pub fn received(status: Status) -> Status {
 
 /// Like [`received`], for the response to a call that was refused before it reached its service.
 pub fn refused(response: http::Response<Body>) -> http::Response<Body> {
+    // tonic reports an oversized message as `OutOfRange`, so no other status needs to be parsed.
     let is_candidate =
         response.headers().get(Status::GRPC_STATUS).is_some_and(|code| code.as_bytes() == OUT_OF_RANGE);
     if !is_candidate {

@@ -24,8 +24,9 @@ pub struct RequestBody {
 /// The source of the data after `first`.
 enum Rest {
     Nothing,
-    /// An open stream, the bytes that are left of its `content-length`, and the window credit that it has not
-    /// been granted yet.
+    /// An open stream, the bytes that are left of its `content-length`, and the widening of its window that
+    /// is still owed to it. A stream begins with a narrow window, which is widened once its body is really
+    /// being read.
     Http2(RecvStream, Option<u64>, Option<Owed>),
     Http1(Box<Incoming>),
 }
@@ -94,6 +95,8 @@ impl http_body::Body for RequestBody {
             Rest::Http2(stream, left, owed) => Poll::Ready(ready!(poll_data(stream, context)).map(|data| {
                 let data = data.map_err(io::Error::other)?;
                 *left = left.map(|left| left.saturating_sub(data.len() as u64));
+                // `grant_after` counts the bytes, and returns true once it has widened the window. Nothing is
+                // owed after that.
                 owed.take_if(|owed| owed.grant_after(data.len(), stream));
                 Ok(Frame::data(data))
             })),

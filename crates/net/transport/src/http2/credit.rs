@@ -1,7 +1,8 @@
 //! Widens the window of single streams.
 //!
-//! **Problem.** A distant client needs a wide window for a long request, but each request that waits for
-//! memory fills its window. h2 has one size for all streams of a connection.
+//! **Problem.** A client with a long round trip needs a wide window to send a long request quickly. But a
+//! request that waits for the memory budget is not read, and h2 buffers a whole window of it, so waiting
+//! requests need narrow windows. h2 has one size for all streams of a connection.
 //!
 //! **Idea.** h2 gets the wide size, and this layer below it withholds a part of that, the *credit*, from h2's
 //! SETTINGS frame. A stream that is being read gets the credit in a WINDOW_UPDATE. From then on, the client
@@ -21,16 +22,19 @@ use crate::frames::{Frames, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE};
 /// The ID of `SETTINGS_INITIAL_WINDOW_SIZE`.
 const INITIAL_WINDOW_SIZE: u8 = 4;
 
-/// A stream gets its credit once this many bytes were read from it. That is more than is read of a request
-/// before it waits for memory, and less than the narrowest window.
-const READ_BYTES: usize = 2 * MAX_FRAME_SIZE;
+/// A stream gets its credit once this many bytes were read from it. A request that has to wait for memory
+/// stops being read before this point, so it gets no credit. The narrowest window is larger, so every stream
+/// that is being read reaches this point.
+const GRANT_AFTER_BYTES: usize = 2 * MAX_FRAME_SIZE;
 
 /// The credit of the streams of a connection.
 #[derive(Default)]
 pub(super) struct Credit {
+    /// The bytes that are withheld from each stream's window. Unset while nothing is withheld.
     bytes: OnceLock<u32>,
     /// The encoded WINDOW_UPDATE frames that wait to be sent.
     updates: Mutex<Vec<u8>>,
+    /// The task that writes to the socket, which is woken to send `updates`.
     writer: AtomicWaker,
 }
 
@@ -57,9 +61,11 @@ impl Owed {
     /// Counts bytes that were read from the stream. True if that has granted the credit.
     pub(super) fn grant_after(&mut self, bytes: usize, stream: &h2::RecvStream) -> bool {
         self.read = self.read.saturating_add(bytes);
-        let credit = self.credit.bytes.get().filter(|_| self.read >= READ_BYTES && !stream.is_end_stream());
+        let credit =
+            self.credit.bytes.get().filter(|_| self.read >= GRANT_AFTER_BYTES && !stream.is_end_stream());
         let Some(credit) = credit else { return false };
         let [id, credit] = [stream.stream_id().as_u32(), *credit].map(u32::to_be_bytes);
+        // The frame: a payload length of 4, the type, no flags, the stream's ID, and the increment.
         self.credit.updates.lock().extend([0, 0, 4, WINDOW_UPDATE, 0].iter().chain(&id).chain(&credit));
         self.credit.writer.wake();
         true
@@ -112,7 +118,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Crediting<T> {
             this.frames.scan(&bytes[..written], |_, _| ());
             return Poll::Ready(Ok(written));
         };
-        // Until the SETTINGS frame has passed, every write is accepted whole. So h2 never splits that frame.
+        // The credit is set, but h2's SETTINGS frame with the wide window has not passed yet. Until then each
+        // write is buffered in full: after a partial write, that frame could arrive here in two pieces, and
+        // could not be edited.
         this.unsent = bytes.to_vec();
         this.frames.scan(bytes, |head, payload| {
             if let (SETTINGS, [0, INITIAL_WINDOW_SIZE, size @ ..]) = (head.kind, &mut this.unsent[payload])

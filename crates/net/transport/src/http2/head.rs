@@ -11,7 +11,7 @@ use http::request::Parts;
 use crate::calls::{self, deadline};
 
 /// The most heads that a connection caches.
-const CACHED: usize = 8;
+const MAX_CACHED_HEADS: usize = 8;
 /// A head that occupies more bytes than this is not cached.
 const MAX_CACHED_BYTES: usize = 4 << 10;
 
@@ -52,6 +52,7 @@ impl Heads {
         mut parts: Parts,
     ) -> Result<(Arc<RequestHead>, Option<Duration>), tonic::Status> {
         debug_assert!(calls::is_grpc(&parts.headers));
+        // `grpc-timeout` differs from call to call, so it is removed before heads are compared.
         let timeout = deadline::take(&mut parts.headers)?;
         let is_same = |head: &&Arc<RequestHead>| {
             let Parts { method, uri, headers, .. } = &head.parts;
@@ -60,8 +61,8 @@ impl Heads {
         if let Some(head) = self.0.iter().find(is_same) {
             return Ok((Arc::clone(head), timeout));
         }
-        let is_kept = head_bytes(&parts.uri, &parts.headers) <= MAX_CACHED_BYTES;
-        if is_kept {
+        let is_cacheable = head_bytes(&parts.uri, &parts.headers) <= MAX_CACHED_BYTES;
+        if is_cacheable {
             // Copy the URI and the header values, since each may be a slice that keeps a whole read buffer of
             // h2 alive.
             parts.uri = parts.uri.path().parse().unwrap_or(parts.uri);
@@ -72,8 +73,8 @@ impl Heads {
             }
         }
         let head = Arc::new(RequestHead { parts, derived: OnceLock::new() });
-        if is_kept {
-            self.0.truncate(CACHED - 1);
+        if is_cacheable {
+            self.0.truncate(MAX_CACHED_HEADS - 1);
             self.0.insert(0, Arc::clone(&head));
         }
         Ok((head, timeout))

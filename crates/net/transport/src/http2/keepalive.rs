@@ -18,9 +18,10 @@ pub(super) struct Keepalive {
     interval: Duration,
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
+    /// The connection's account, which counts the bytes that it has received.
     connection: Connection,
     /// The bytes that the connection has received, and when their number last changed.
-    reads: u64,
+    received_bytes: u64,
     last_seen: Instant,
     /// Whether the client has been silent for `interval`, so that the timer now runs for `timeout`.
     is_overdue: bool,
@@ -40,7 +41,7 @@ impl Keepalive {
             timeout,
             timer,
             connection: connection.clone(),
-            reads: 0,
+            received_bytes: 0,
             last_seen: Instant::now(),
             is_overdue: false,
             has_pinged: false,
@@ -50,9 +51,9 @@ impl Keepalive {
     /// Sends a ping if one is due, and fails if the client has timed out. Call it after the connection has
     /// read its socket.
     pub(super) fn poll(&mut self, context: &mut Context<'_>, now: Instant) -> io::Result<()> {
-        let reads = self.connection.received();
-        if reads != self.reads {
-            (self.reads, self.last_seen) = (reads, now);
+        let received_bytes = self.connection.received();
+        if received_bytes != self.received_bytes {
+            (self.received_bytes, self.last_seen) = (received_bytes, now);
             if std::mem::take(&mut self.is_overdue) {
                 self.timer.set(sleep(self.interval));
             }

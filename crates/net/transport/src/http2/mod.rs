@@ -1,7 +1,7 @@
 //! Serves HTTP/2 with h2.
 //!
-//! **Problem.** A task, a timer and a parsed head for each call cost more than the store does for a short
-//! one.
+//! **Problem.** Giving each call its own task, timer and parsed head would cost more CPU time than executing
+//! a short call does.
 //!
 //! **Idea.** One task serves a connection with all its streams. It accepts all requests that have arrived,
 //! polls the calls that can proceed, and then writes their responses together.
@@ -56,7 +56,7 @@ const IO_WORK: usize = 32;
 
 /// The most bytes by which the connection's window grows for requests that wait for memory. An HTTP/2 window
 /// cannot exceed 2 GiB.
-const MAX_WAITING: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
+const MAX_WINDOW_GROWTH: usize = i32::MAX as usize - CONNECTION_WINDOW as usize;
 
 /// How long a client without open streams has to acknowledge the first GOAWAY. An idle client may not read
 /// its socket at all.
@@ -74,6 +74,8 @@ pub(crate) async fn serve(
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut stream_window = handler.budget().map_or(WIDE_STREAM_WINDOW, |budget| budget.stream_window());
+    // h2 has one window size for all streams. `Crediting` hides a part of it (the credit) from the client,
+    // and grants that part only to streams whose request is being read.
     let credit = Arc::new(Credit::default());
     let handshake =
         Box::pin(settings.builder(stream_window).handshake(Crediting::new(&mut socket, Arc::clone(&credit))));
@@ -83,7 +85,8 @@ pub(crate) async fn serve(
     let account = client.connection.clone();
     let mut window = CONNECTION_WINDOW;
     let mut closing = pin!(closing.fuse());
-    let mut unconfirmed = None;
+    let mut goaway_timer = None;
+    // The bytes that had arrived from the client when the first GOAWAY was sent.
     let mut received_at_goaway = None;
     let mut streams = Streams::new(handler, client, protocols, Arc::clone(&credit));
     let mut requests = VecDeque::new();
@@ -91,12 +94,14 @@ pub(crate) async fn serve(
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
             connection.graceful_shutdown();
-            unconfirmed = Some(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)));
+            goaway_timer = Some(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)));
             received_at_goaway = Some(account.received());
         }
         let mut work = 0;
         loop {
-            let wanted = CONNECTION_WINDOW + account.held(Resource::Queue).min(MAX_WAITING) as u32;
+            // Requests that wait for memory (`Resource::Queue`) stay unread. The connection's window grows by
+            // their bytes, so that they do not block other streams.
+            let wanted = CONNECTION_WINDOW + account.held(Resource::Queue).min(MAX_WINDOW_GROWTH) as u32;
             if std::mem::replace(&mut window, wanted) != wanted {
                 connection.set_target_window_size(wanted);
             }
@@ -105,15 +110,20 @@ pub(crate) async fn serve(
                 let Some(request) = next else { return Poll::Ready(Ok(false)) };
                 requests.push_back(request.map_err(io::Error::other)?);
             }
+            // For a client that sends long requests, the budget may widen the windows of streams: to
+            // `initial` for every stream, and to `wide` for one that is being read. Both are 0 until then.
             let Windows { initial, reading: wide } = account.windows();
-            // This fails until the client has acknowledged the first settings.
+            // `set_initial_window_size` fails until the client has acknowledged the first settings, and is
+            // then retried in a later turn.
             if wide > stream_window && connection.set_initial_window_size(wide as u32).is_ok() {
                 credit.withhold(wide.saturating_sub(initial.max(stream_window)));
                 stream_window = wide;
                 // Wake the task, so that its next poll sends the new SETTINGS frame.
                 context.waker().wake_by_ref();
             }
-            if unconfirmed
+            // If the client has not acknowledged the GOAWAY in time and has no open stream, close without
+            // waiting for it.
+            if goaway_timer
                 .take_if(|timer| timer.poll_unpin(context).is_ready() && !connection.has_streams())
                 .is_some()
             {
@@ -126,17 +136,20 @@ pub(crate) async fn serve(
             }
             // If an expired call sends a response here, h2 wakes this task to write it.
             streams.poll_timer(context);
+            // `sleep` returns true if no stream can proceed, and then registers this task to be woken.
             if requests.is_empty() && streams.sleep(context) {
                 requests.shrink_to(64);
                 return Poll::Pending;
             }
-            let is_over = work >= WORK_PER_TURN || !has_budget_remaining();
-            // Accepted requests are always started, since they count against the budget only from then on.
-            if is_over && requests.is_empty() {
+            // `has_budget_remaining` is about tokio's cooperative scheduling, not about memory.
+            let must_yield = work >= WORK_PER_TURN || !has_budget_remaining();
+            // Requests that h2 has accepted are started before the task yields, because the memory budget
+            // counts a request only once it has started.
+            if must_yield && requests.is_empty() {
                 return Poll::Ready(Ok::<_, io::Error>(true));
             }
             work += IO_WORK + streams.run(&mut requests, now.into_std(), WORK_PER_TURN, RequestHandler::call);
-            if is_over {
+            if must_yield {
                 return Poll::Ready(Ok(true));
             }
         }

@@ -1,9 +1,10 @@
 //! Sends a response as the windows allow.
 //!
 //! A long response or a stream reserves its own memory, and is read only as fast as the client reads. A
-//! *short* response is in memory as a whole. If it cannot be sent at once, it counts against the budget for
-//! short calls ([`Backlog`]). If that has no room, the connection's new unary calls are refused before they
-//! have any effect. Its streams, such as lease renewals, continue.
+//! *short* response is in memory as a whole. If it cannot be sent at once, it waits in the connection's
+//! [`Backlog`], and counts against the memory budget. If the budget has no room for it, the connection's new
+//! unary calls are refused before they have any effect. The connection's streaming calls, such as lease
+//! renewals, continue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -46,19 +47,21 @@ pub(super) struct Backlog {
     responses: usize,
     /// The number of waiting responses for which the budget had no room.
     excess: usize,
-    /// Whether the client has read from any waiting response since the last tick. The responses share the
-    /// connection's window, so that counts as progress for all.
+    /// Whether the client has read from any waiting response since the last tick, which is the check for
+    /// stalled clients that runs once a second. The responses share the connection's window, so that counts
+    /// as progress for all.
     pub(super) has_moved: bool,
     /// The bytes of the short responses that h2 buffers.
     buffered: Arc<AtomicUsize>,
     /// The streams that wait until h2 buffers less, in order. A stream is identified by its *slot*, its index
-    /// in `streams`.
+    /// in the connection's table of streams.
     turns: VecDeque<usize>,
     /// The slots in `turns`, for finding duplicates.
     waiting: BTreeSet<usize>,
 }
 
-/// A part of a short response, which counts until h2 has written it.
+/// A part of a short response that h2 buffers, with the counter [`Backlog::buffered`]. h2 drops the part once
+/// it is written, which subtracts it from that counter.
 struct Buffered(Bytes, Arc<AtomicUsize>);
 
 impl AsRef<[u8]> for Buffered {
@@ -77,6 +80,7 @@ impl Drop for Buffered {
 #[derive(Default)]
 struct Unsent {
     _permit: Permit,
+    /// Whether the budget had no room for the response.
     is_excess: bool,
     stalled_seconds: u32,
 }
@@ -116,6 +120,7 @@ impl Backlog {
         self.responses == 0
     }
 
+    /// Whether the budget had no room for some waiting response, so that new unary calls must be refused.
     pub(super) fn is_full(&self) -> bool {
         self.excess > 0
     }
@@ -126,6 +131,7 @@ impl Backlog {
         if let (Some(budget), Some(bytes)) = (&self.budget, short.map(|length| STREAM_BYTES + length)) {
             let permit = budget.try_reserve(Resource::Calls, &self.client, bytes);
             unsent.is_excess = permit.is_none();
+            // The response exists already, so it is counted even if the budget has no room.
             unsent._permit = permit.unwrap_or_else(|| budget.count_call(&self.client, bytes));
         }
         self.responses += 1;
@@ -151,7 +157,9 @@ pub(super) struct Sender {
     data: Bytes,
     /// Whether the response is in memory as a whole, and has no reservation of its own.
     is_short: bool,
+    /// Whether this is the response to a gRPC call, and not a page.
     is_call: bool,
+    /// The response's place in the backlog, while it waits for the client.
     unsent: Option<Box<Unsent>>,
 }
 
@@ -214,6 +222,7 @@ impl Sender {
             let Poll::Ready(frame) = Pin::new(body).poll_frame(context) else {
                 return self.stream.poll_reset(context).map_ok(drop);
             };
+            // The cases are: data, trailers, a failed body, and the end of a body without trailers.
             return Poll::Ready(match frame.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => {
                     (frames, bytes) = (frames + 1, bytes + FRAME_HEADER + data.len());
@@ -242,7 +251,7 @@ impl Sender {
     }
 
     /// Passes only as much of `data` to h2 as the windows allow, so that the rest can be dropped. Each call
-    /// begins a frame.
+    /// of this method starts a new DATA frame.
     fn send(
         &mut self,
         slot: usize,
@@ -250,6 +259,7 @@ impl Sender {
         context: &mut Context<'_>,
     ) -> Poll<Result<(), h2::Error>> {
         if self.is_short && !backlog.has_room() {
+            // Queue this stream for its turn, unless it is queued already.
             backlog.turns.extend(backlog.waiting.insert(slot).then_some(slot));
             return Poll::Pending;
         }
@@ -270,12 +280,13 @@ impl Sender {
     }
 
     /// Counts a second of waiting. Returns whether the response must be canceled because the client does not
-    /// read. `traffic` handles a socket that is blocked as a whole.
+    /// read. Seconds in which the whole socket is blocked do not count here, because the module `traffic`
+    /// closes such a connection.
     pub(super) fn tick(&mut self, backlog: &Backlog) -> bool {
         let (Some(unsent), Some(budget)) = (&mut self.unsent, &backlog.budget) else { return false };
         let connection = &backlog.client.connection;
-        let is_excused = backlog.has_moved || connection.is_blocked();
-        unsent.stalled_seconds = if is_excused { 0 } else { unsent.stalled_seconds + 1 };
+        let is_not_stalled = backlog.has_moved || connection.is_blocked();
+        unsent.stalled_seconds = if is_not_stalled { 0 } else { unsent.stalled_seconds + 1 };
         budget.should_cancel_response(connection, unsent.stalled_seconds)
     }
 
@@ -301,8 +312,8 @@ pub(super) fn page(mut response: Response<Body>, is_head: bool) -> Response<Body
     if let Some(length @ 1..) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
     }
-    for of_http1 in [CONNECTION, TRANSFER_ENCODING, UPGRADE] {
-        response.headers_mut().remove(of_http1);
+    for http1_only_header in [CONNECTION, TRANSFER_ENCODING, UPGRADE] {
+        response.headers_mut().remove(http1_only_header);
     }
     if is_head { response.map(|_| Body::empty()) } else { response }
 }

@@ -32,7 +32,7 @@ use crate::handler::{self, Client, GrpcRequest, Protocols, Reply, RequestHandler
 const TICK: Duration = Duration::from_secs(1);
 
 /// The free slots that an idle connection keeps.
-const SPARE: usize = 2;
+const SPARE_SLOTS: usize = 2;
 
 /// A request that h2 has accepted.
 type Accepted = (Request<RecvStream>, SendResponse<Bytes>);
@@ -44,20 +44,24 @@ pub(super) struct Streams<A, F> {
     handler: A,
     client: Arc<Client>,
     protocols: Protocols,
+    /// Widens the window of a stream once its request is being read.
     credit: Arc<Credit>,
     slots: Vec<Slot<F>>,
     /// The indexes of the slots without a stream.
     free: Vec<usize>,
     /// The empty cells.
     cells: Vec<Cell<F>>,
+    /// The list to which the wakers of slots add themselves. `run` moves its contents to `ready`.
     woken: Arc<Woken>,
     /// The slots that were woken, and wait to be polled.
     ready: VecDeque<usize>,
+    /// A cache of recent request heads, so that equal ones are shared.
     heads: Heads,
+    /// The responses that wait because the client does not read.
     backlog: Backlog,
     timer: Pin<Box<Sleep>>,
     /// When the timer fires. No deadline and no tick is earlier. `None` if the timer is not needed.
-    due: Option<Instant>,
+    timer_due: Option<Instant>,
     next_tick: Option<Instant>,
 }
 
@@ -96,7 +100,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             woken: Arc::default(),
             ready: VecDeque::new(),
             timer: Box::pin(sleep(Duration::ZERO)),
-            due: None,
+            timer_due: None,
             next_tick: None,
         }
     }
@@ -122,8 +126,10 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         }
         let woken = self.ready.len().min(limit);
         for _ in 0..woken {
+            // Stop once tokio's cooperative budget for this task is used up.
             let Some(slot) = has_budget_remaining().then(|| self.ready.pop_front()).flatten() else { break };
             if let Some(Slot { waker, .. }) = self.slots.get(slot) {
+                // From now on, a wake-up queues the slot again.
                 waker.dequeue();
                 self.poll(slot);
             }
@@ -132,8 +138,9 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             self.start(accepted, now, &call);
             polled += 1;
         }
+        // A tick is needed only if there is spare memory to free, or a waiting response to check.
         if self.next_tick.is_none()
-            && (self.free.len() > SPARE && self.cells.len() > SPARE || !self.backlog.is_empty())
+            && (self.free.len() > SPARE_SLOTS && self.cells.len() > SPARE_SLOTS || !self.backlog.is_empty())
         {
             self.next_tick = Some(now + TICK);
             self.wake_at(now + TICK);
@@ -149,6 +156,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) {
         let (parts, body) = request.into_parts();
+        // True if the memory budget has no room for the responses that this client has left unread.
         let is_backlogged = self.backlog.is_full();
         let body = RequestBody::http2(body, &parts.headers, &self.credit);
         let phase = if !calls::is_grpc(&parts.headers) || self.protocols == Protocols::Http {
@@ -158,6 +166,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
             let is_head = parts.method == Method::HEAD;
             let request = Request::from_parts(parts, body);
             let page = handler::page(self.handler.clone(), Arc::clone(&self.client), self.protocols, request);
+            // `response::page` adapts the headers of the response to HTTP/2.
             Phase::Page(Box::pin(async move { response::page(page.await, is_head) }))
         } else {
             let (head, timeout) = match self.heads.share(parts) {
@@ -179,6 +188,8 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         self.poll(slot);
     }
 
+    /// Advances the stream in `slot`: polls its handler, and then sends its response. Frees the slot if the
+    /// stream has ended.
     fn poll(&mut self, slot: usize) {
         let Some(Slot { waker, stream: Some(Stream { respond, phase }) }) = self.slots.get_mut(slot) else {
             return;
@@ -229,19 +240,20 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         self.ready.is_empty() && !self.backlog.has_turn() && self.woken.sleep(context.waker())
     }
 
+    /// Makes the timer fire no later than `time`.
     fn wake_at(&mut self, time: Instant) {
-        if self.due.is_none_or(|due| time < due) {
-            self.due = Some(time);
+        if self.timer_due.is_none_or(|timer_due| time < timer_due) {
+            self.timer_due = Some(time);
             self.timer.as_mut().reset(time.into());
         }
     }
 
     /// Cancels the calls whose deadline has passed, and those whose client does not read.
     pub(super) fn poll_timer(&mut self, context: &mut Context<'_>) {
-        while self.due.is_some() && self.timer.as_mut().poll(context).is_ready() {
+        while self.timer_due.is_some() && self.timer.as_mut().poll(context).is_ready() {
             let now = tokio::time::Instant::now().into_std();
             let is_tick = self.next_tick.take_if(|tick| *tick <= now).is_some();
-            let mut due = None;
+            let mut timer_due = None;
             for slot in 0..self.slots.len() {
                 let Some(Stream { respond, phase, .. }) = &mut self.slots[slot].stream else { continue };
                 match phase {
@@ -249,8 +261,11 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
                         Sender::response(respond, deadline::exceeded_response());
                         self.remove(slot);
                     }
-                    Phase::Call(_, Some(deadline)) => due = Some(due.unwrap_or(*deadline).min(*deadline)),
+                    Phase::Call(_, Some(deadline)) => {
+                        timer_due = Some(timer_due.unwrap_or(*deadline).min(*deadline))
+                    }
                     Phase::Send(sender) => {
+                        // `tick` returns true if the client has not read this response for too long.
                         if is_tick && sender.tick(&self.backlog) {
                             sender.cancel();
                             self.remove(slot);
@@ -260,12 +275,13 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
                 }
             }
             if is_tick {
+                // Progress of the client is tracked anew for each tick.
                 self.backlog.has_moved = false;
                 self.next_tick = (!self.backlog.is_empty()).then(|| now + TICK);
                 self.trim();
             }
-            self.due = None;
-            due.into_iter().chain(self.next_tick).for_each(|time| self.wake_at(time));
+            self.timer_due = None;
+            timer_due.into_iter().chain(self.next_tick).for_each(|time| self.wake_at(time));
         }
     }
 

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 /// The slots that were woken since the connection's task last ran.
 #[derive(Default)]
-pub(super) struct Woken(Mutex<Lists>);
+pub(super) struct Woken(Mutex<WokenState>);
 
 #[derive(Default)]
-struct Lists {
+struct WokenState {
     slots: VecDeque<usize>,
     /// The waker of the connection's task, while that task sleeps.
     task: Option<Waker>,
@@ -21,29 +21,30 @@ struct Lists {
 
 impl Woken {
     /// Applies `change`, and wakes the task if it sleeps.
-    fn post(&self, change: impl FnOnce(&mut Lists)) {
-        let mut lists = self.0.lock();
-        change(&mut lists);
-        let task = lists.task.take();
-        drop(lists);
+    fn update_and_wake(&self, change: impl FnOnce(&mut WokenState)) {
+        let mut state = self.0.lock();
+        change(&mut state);
+        let task = state.task.take();
+        drop(state);
         task.into_iter().for_each(Waker::wake);
     }
 
     /// Moves the woken slots to the end of `ready`.
     pub(super) fn take(&self, ready: &mut VecDeque<usize>) {
-        let mut lists = self.0.lock();
-        lists.task = None;
-        ready.append(&mut lists.slots);
+        let mut state = self.0.lock();
+        state.task = None;
+        ready.append(&mut state.slots);
     }
 
     /// Registers `task` to be woken with the next slot. Returns false if a slot is woken already, so that the
     /// task must not sleep.
     pub(super) fn sleep(&self, task: &Waker) -> bool {
-        let mut lists = self.0.lock();
-        lists.task = lists.slots.is_empty().then(|| task.clone());
-        lists.task.is_some()
+        let mut state = self.0.lock();
+        state.task = state.slots.is_empty().then(|| task.clone());
+        state.task.is_some()
     }
 
+    /// Frees the spare capacity of the list.
     pub(super) fn trim(&self) {
         self.0.lock().slots.shrink_to_fit();
     }
@@ -51,31 +52,33 @@ impl Woken {
 
 /// The waker of a slot. It is made once, and serves all streams that use the slot.
 pub(super) struct SlotWaker {
-    signal: Arc<Signal>,
+    signal: Arc<SlotSignal>,
     waker: Waker,
 }
 
-struct Signal {
+struct SlotSignal {
     woken: Arc<Woken>,
     slot: usize,
+    /// Whether the slot already waits to be polled, so that further wake-ups do not queue it twice.
     is_queued: AtomicBool,
 }
 
-impl Wake for Signal {
+impl Wake for SlotSignal {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            self.woken.post(|lists| lists.slots.push_back(self.slot));
+            self.woken.update_and_wake(|state| state.slots.push_back(self.slot));
         }
     }
 }
 
 impl SlotWaker {
     pub(super) fn new(woken: &Arc<Woken>, slot: usize) -> SlotWaker {
-        let signal = Arc::new(Signal { woken: Arc::clone(woken), slot, is_queued: AtomicBool::new(false) });
+        let signal =
+            Arc::new(SlotSignal { woken: Arc::clone(woken), slot, is_queued: AtomicBool::new(false) });
         SlotWaker { waker: Arc::clone(&signal).into(), signal }
     }
 

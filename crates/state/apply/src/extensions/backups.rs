@@ -146,6 +146,7 @@ impl Record {
     pub(crate) fn apply(&mut self, change: Change, removed: &BTreeSet<u64>) {
         match change {
             Change::Flags(member, flags) => {
+                // One member with a key suffices to require encryption.
                 self.policy.is_encrypted |= flags.key == KeyFlag::Key;
                 self.members.insert(member, flags);
             }

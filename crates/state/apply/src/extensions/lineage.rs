@@ -125,8 +125,8 @@ impl Lineage {
     /// Sets the incarnation, if the current one is `replaces`. Returns false if it is not, and the command
     /// has no effect.
     pub(crate) fn set_incarnation(&mut self, incarnation: u64, replaces: u64) -> bool {
-        let is_meant = self.incarnation == replaces;
-        if is_meant {
+        let is_expected = self.incarnation == replaces;
+        if is_expected {
             let Lineage { fence_number, fence, failovers, mut forced_from, .. } = std::mem::take(self);
             forced_from.extend((replaces != 0).then_some(replaces));
             // The list is bounded, because a member whose `--force-new-cluster` stays set gets a new
@@ -135,7 +135,7 @@ impl Lineage {
             *self =
                 Lineage { incarnation, fence_number, fence, failovers, forced_from, ..Lineage::default() };
         }
-        is_meant
+        is_expected
     }
 
     /// Applies a command to a cluster of `members`. Returns false if it has no effect.
@@ -144,6 +144,9 @@ impl Lineage {
             return false;
         }
         match (FenceAction::try_from(command.action), &mut self.fence) {
+            // A fence is raised only if the members are still those that its proposer saw. `command.failover`
+            // is the incarnation of a replica that a failover has already promoted, or 0 for a planned
+            // promotion.
             (Ok(FenceAction::Raise), None) if command.members == members => {
                 let replica = command.replica;
                 let name = command.name.clone();
@@ -260,12 +263,12 @@ mod tests {
             for _ in 0..5 {
                 let command = &commands[order % commands.len()];
                 order /= commands.len();
-                let is_meant = command.number == new.fence_number && new.successor().is_none();
+                let is_expected = command.number == new.fence_number && new.successor().is_none();
                 new.change_fence(command, &MEMBERS);
                 old.change_fence(&ChangeFence { failover: 0, ..command.clone() }, &MEMBERS);
                 assert_eq!(effect(&new), effect(&old));
-                assert!(new.is_replaced() || !is_meant || command.failover == 0);
-                was_fenced |= is_meant && command.failover != 0;
+                assert!(new.is_replaced() || !is_expected || command.failover == 0);
+                was_fenced |= is_expected && command.failover != 0;
                 assert_eq!(new.failovers, Vec::from_iter(was_fenced.then_some(30)));
             }
         }

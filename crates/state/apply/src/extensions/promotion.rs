@@ -1,5 +1,6 @@
 //! Begins the next incarnation of a cluster: at the promoted replica, at the processes that follow it with
-//! their own data, and at a forced member.
+//! their own data, and at a member with `--force-new-cluster`. A [`Succession`] describes the first state of
+//! the new incarnation: its only member, and its Raft index and term.
 
 use std::time::Duration;
 
@@ -72,6 +73,8 @@ impl Machine {
             index: index.0 + INDEX_GAP,
             term: term.0 + TERM_GAP,
         };
+        // The common rules for recoveries decide whether the revisions continue. They do only if the source
+        // has handed over to this incarnation, which then has every write.
         let decision = decide(RecoveryFacts {
             recovery_kind: RecoveryKind::Promotion,
             surviving: Surviving::Nothing,
@@ -125,6 +128,7 @@ impl Machine {
         self.begin_incarnation(succession, None, false)?;
         let cluster = Cluster::load(&self.backend)?;
         let alarms = Alarms::load(&self.backend)?;
+        // Keys, leases and users are unchanged, so only the rest of the in-memory state is replaced.
         self.reposition(&succession.meta(), cluster, alarms, StateSum::load(&self.backend)?);
         Ok(Installed { revision: self.writer.current_revision() })
     }
@@ -160,8 +164,10 @@ impl Machine {
         // The members that raised the alarms are gone and cannot clear them, so they are deleted. CORRUPT
         // stays unless the promotion was planned, since only a planned promotion has verified the data.
         let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
+        // The type `None` selects all alarms.
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);
         ops.extend(alarms.map(|alarm| TableOp::delete(Table::Alarm, alarm.encode_to_vec())));
+        // A checkpoint of 0 clears a lease's remaining time, which gives it its full TTL again.
         let mut lessor = self.lessor.lock();
         ops.extend(
             lessor.stored().into_iter().filter_map(|lease| lessor.checkpoint(lease.id, 0)).map(lease_row),

@@ -52,6 +52,7 @@ impl Cluster {
     /// The repair that is in progress, with the id of the member that it has removed.
     pub fn unfinished_repair(&self) -> Option<(u64, &Repair)> {
         let is_unfinished = |repair: &Repair| match self.members.get(&repair.successor) {
+            // A successor that is still a learner is finished only if it replaces a learner and has started.
             Some(successor) => successor.is_learner && !(repair.is_learner && successor.has_started()),
             // The operator may have given the address to another member in the meantime.
             None => {

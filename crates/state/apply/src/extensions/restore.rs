@@ -88,6 +88,7 @@ pub fn restore_received(
     if incoming.table_get(Table::Cluster, crate::extensions::lineage::ROW)?.is_some() {
         ops.push(TableOp::delete(Table::Cluster, crate::extensions::lineage::ROW));
     }
+    // The stored record of the backups' location and policy is adapted to the new cluster.
     ops.push(Record::load(&incoming)?.restored(policy).row());
     let newest = incoming.newest_row().map_or(0, |key| mvcc::Revision::from_row_key(key).main);
     let compacted =
@@ -99,11 +100,13 @@ pub fn restore_received(
         // etcd's restore writes the same row, so members restored by either have equal hashes.
         backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
         let last = newest.max(compacted).max(1);
+        // Makes the revisions before the new one compacted: for clients only if history is kept, else really.
         ops.extend(Tenancy::load(backend)?.skip_revisions(compacted, last, revision));
     }
     ops.extend(members.iter().map(cluster::member_row));
     let voters: BTreeSet<NodeId> = members.iter().map(|member| NodeId(member.id)).collect();
     let conf_state = ConfState { voters: voters.into_iter().collect(), ..ConfState::default() };
+    // etcd's restore writes one log entry for each member, in term 1.
     let index = Index(members.len() as u64);
     let term = Term(1);
     let stored = cluster::write_conf_state(&conf_state);

@@ -55,6 +55,7 @@ const SHARED: &str = "";
 /// other clients have requested.
 pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
 
+/// The stored row about kept history: for how many seconds it is kept, and the last cut.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct KeptHistory {
     #[prost(uint64, tag = "1")]
@@ -156,6 +157,8 @@ impl Tenancy {
         let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
         let lowest = lowest.unwrap_or(-1);
         let highest = self.highest_floor();
+        // The revision up to which no client needs history: at least the lowest floor, and beyond it, up to
+        // the highest floor, whatever is older than `FLOOR_HOLD`.
         let unused = if lowest < highest { ago(FLOOR_HOLD).clamp(lowest, highest) } else { highest };
         let retained = if has_retention { self.stored_floor(SHARED) } else { i64::MAX };
         unused.min(retained).min(ago(self.keep_history()))
@@ -187,7 +190,7 @@ impl Tenancy {
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
     }
 
-    /// Whether a restore, a forced start or a promotion has skipped a revision. The lost cluster may have
+    /// Whether a restore, a forced start or a promotion has skipped a revision. The former cluster may have
     /// used it for another state.
     pub fn is_skipped(&self, revision: i64) -> bool {
         self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
@@ -229,6 +232,8 @@ impl Tenancy {
                 let tenant = self.tenants.check(&request).map_err(|_| Rejection::TenantChanged)?;
                 let tenant = tenant.map(|tenant| {
                     let size = store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
+                    // The ceiling is the tenant's hard limit: a tenth above its quota, or above its size if
+                    // that is larger.
                     tenant.with_ceiling(size)
                 });
                 if let Some(Tenant { user, .. }) = tenant.as_ref().filter(|tenant| !tenant.user.is_empty()) {
@@ -241,6 +246,7 @@ impl Tenancy {
             }
         }
         let compacted = store.compact_revision();
+        // Floors that the real compaction has reached have no effect any more, and are deleted.
         self.floors.retain(|user, floor| {
             ops.extend((*floor <= compacted).then(|| row(FLOOR, user, None)));
             *floor > compacted

@@ -44,6 +44,7 @@ pub(super) struct Container {
     last: Mutex<Option<Issued>>,
 }
 
+/// Credentials that the endpoint has issued, with their expiry.
 #[derive(Clone)]
 struct Issued {
     credential: Arc<AwsCredential>,
@@ -73,6 +74,7 @@ impl Container {
                 format!("cannot read {} (AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE): {error}", path.display())
             })?,
         };
+        // `one_line` removes surrounding whitespace and control characters, which a header cannot contain.
         HeaderValue::try_from(one_line(&token))
             .map(Some)
             .map_err(|_| "the token is not valid text".to_owned())

@@ -91,6 +91,7 @@ impl Profile {
         match (self.get("web_identity_token_file").zip(self.get("role_arn")), unsupported) {
             _ if self.is_overridden => {}
             (Some((token_file, role)), _) => {
+                // The library would prefer the access key to the profile's web identity.
                 if builder.get_config_value(&Key::AccessKeyId).is_some() {
                     return Err(format!(
                         "unset AWS_ACCESS_KEY_ID to use the AWS profile {:?}",
@@ -102,6 +103,7 @@ impl Profile {
                     .with_config(Key::RoleArn, role);
             }
             (None, None) if self.get("aws_access_key_id").is_some() => {
+                // Check the keys now, so that a mistake is reported when the bucket is opened.
                 self.files.keys(&self.settings)?;
                 builder = builder.with_credentials(Arc::new(self.files.clone()));
             }
@@ -137,9 +139,12 @@ struct Files {
 }
 
 impl Files {
+    /// Reads the profile's settings from both files. Those in the credentials file take precedence.
     fn read(&self) -> Result<Settings, String> {
         let prefixed = format!("profile {}", self.name);
         let plain = self.name.as_str();
+        // The config file names a section `[profile NAME]`, and the credentials file `[NAME]`. The default
+        // profile may have either header in the config file.
         let in_config: &[&str] = if plain == "default" { &[plain, &prefixed] } else { &[&prefixed] };
         let mut found = None::<Settings>;
         let mut searched = Vec::new();
@@ -171,6 +176,7 @@ impl Files {
         })
     }
 
+    /// The access keys in `settings`. Fails if one is missing or invalid.
     fn keys(&self, settings: &Settings) -> Result<AwsCredential, String> {
         let required = |key: &str| {
             // The library panics if it cannot put a value into a header.
@@ -207,6 +213,7 @@ fn section(text: &str, headers: &[&str]) -> Option<Settings> {
     let mut parent: Option<(&str, usize)> = None;
     for line in text.lines() {
         let indentation = line.len() - line.trim_start().len();
+        // Remove a comment at the end of the line.
         let line = [" #", " ;", "\t#", "\t;"]
             .iter()
             .fold(line, |line, mark| line.split(mark).next().unwrap_or(line));

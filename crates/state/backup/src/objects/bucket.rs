@@ -175,7 +175,7 @@ impl Bucket {
 }
 
 /// Applies the connection options, which the library would accept and ignore. Each option takes effect here
-/// or causes a warning. None is an error, since release 0.7.0 accepted all of them.
+/// or causes a warning. No option causes an error, since release 0.7.0 accepted all of them.
 fn connector(
     service: Service,
     options: &mut Options,
@@ -276,6 +276,7 @@ fn s3(
         .with_http_connector(connector)
         .with_allow_http(true);
     let store = builder.clone().build().map_err(|error| error.to_string())?;
+    // The two other clients share the first one's credential provider, and so its cache.
     let builder = builder.with_credentials(Arc::clone(store.credentials()));
     let build = |builder: AmazonS3Builder| builder.build().map(Arc::new).map_err(|error| error.to_string());
     let single = SingleDeletes::Store(build(builder.clone().with_disable_bulk_delete(true))?);
@@ -429,6 +430,7 @@ fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
 
 /// Checks the names that become parts of a URL's host and path. The library would panic on an invalid one.
 fn check_names(in_host: &str, bucket: &str) -> Result<(), &'static str> {
+    // The `x` keeps the host valid if `in_host`, a region or an account, is empty.
     let url = format!("https://x{in_host}/{bucket}").parse::<Uri>();
     url.map(drop).map_err(|_| "the bucket, region or account has characters that are not allowed in a URL")
 }

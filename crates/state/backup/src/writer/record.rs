@@ -42,6 +42,7 @@ impl<S: Source> Writer<'_, S> {
         let Writer { source, archive, .. } = *self;
         let may_start_over = self.control.state.lock().may_start_over;
         let (finding, place) = location::inspect(archive, &self.record()).await?;
+        // An operator's `--start-over` overrides a refusal once.
         if may_start_over {
             self.control.state.lock().may_start_over = false;
         } else if let Some(refusal) = finding.refusal() {
@@ -68,6 +69,7 @@ impl<S: Source> Writer<'_, S> {
 
     /// Fails if the backups must be encrypted, and this member has no key.
     pub(super) fn require_key(&self) -> Result<(), Error> {
+        // The protection of the backups that the session continues or replaces.
         let found = self.term_state.session.as_ref().and_then(|session| session.found);
         protection::require_key(
             self.source,

@@ -82,8 +82,12 @@ async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Er
 }
 
 impl<S: Source> Writer<'_, S> {
+    /// Saves all that the member has applied, within `limit`. Returns the writes that could not be saved, if
+    /// any.
     pub(super) async fn stop(&mut self, limit: Duration) -> Option<Unsaved> {
         let Writer { source, archive, .. } = *self;
+        // Diverged data must not be saved. After a handover, only the member that has written the last
+        // backups saves.
         if source.differs_from_majority() || source.has_handed_over() && !self.owes_tail() {
             return None;
         }
@@ -108,13 +112,17 @@ impl<S: Source> Writer<'_, S> {
     fn owes_tail(&self) -> bool {
         let has_published =
             self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
+        // The cluster has a successor if a planned promotion has replaced it. `ended` is set if this member
+        // has published a manifest in an earlier leadership.
         self.source.cluster().get().lineage.successor().is_some() && (has_published || self.ended.is_some())
     }
 
+    /// Whether this process has seen the entries up to `state` in the backups.
     fn has_saved(&self, state: Moment) -> bool {
         self.saved.is_some_and(|saved| saved.index >= state.index)
     }
 
+    /// Closes this member's manifest if it can, and otherwise uploads a tail.
     async fn save(&mut self, applied: Moment, limit: Duration) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         // A leader also publishes an unchanged state, to record that it has stopped.
@@ -153,6 +161,7 @@ impl<S: Source> Writer<'_, S> {
     /// `limit`.
     async fn close_manifest(&mut self, applied: Moment, limit: Duration) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
+        // A leader that has lost its quorum only recently resumes the state of that leadership.
         if let Some((term_state, at)) = self.ended.take()
             && self.term_state.term.is_none()
             && source.elapsed() <= at + LATE_MANIFEST
@@ -171,6 +180,7 @@ impl<S: Source> Writer<'_, S> {
             return Ok(());
         }
         session.check_other_writers(source, &catalog).await?;
+        // Publish a last manifest that records the stop, and omits no increments.
         (session.is_closed, session.omitted) = (true, 0);
         self.write_increments().await
     }

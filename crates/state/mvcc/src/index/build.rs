@@ -38,6 +38,8 @@ impl Builder {
             let last = self.keys.get(last);
             assert!(last < key, "keys come in order");
             let bytes = self.keys.byte_len() + key.len();
+            // The leaf's size with this key, once the common prefix is stored only once. A leaf is closed at
+            // half of the size at which it would split.
             let packed = || weight(self.keys.len() + 1, common_length(self.keys.get(0), key), bytes);
             if self.keys.len() == INITIAL_LEAF_KEYS
                 || bytes > MAX_NODE_BYTES / 2 && packed() > MAX_NODE_BYTES / 2
@@ -55,6 +57,7 @@ impl Builder {
         if self.leaves.is_empty() || self.keys.len() > 0 {
             self.close();
         }
+        // Each pass groups the nodes of one level under new parents, until only the root is left.
         let mut level = self.leaves;
         while level.len() > 1 {
             let mut above = Vec::with_capacity(level.len() / INITIAL_CHILDREN + 1);
@@ -80,6 +83,7 @@ impl Builder {
         Index { root, shape: 0 }
     }
 
+    /// Finishes the leaf that is being filled.
     fn close(&mut self) {
         let keys = LeafKeys::new(std::mem::replace(&mut self.keys, Keys::new()));
         let buffer = Vec::with_capacity(INITIAL_LEAF_KEYS);

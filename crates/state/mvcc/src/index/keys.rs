@@ -66,6 +66,7 @@ impl Keys {
         self.bytes.copy_within(begin..old_len, begin + key.len());
         self.bytes[begin..begin + key.len()].copy_from_slice(key);
         let len = to_u32(key.len());
+        // Panics unless the largest offset fits in 32 bits, so the additions below cannot overflow.
         to_u32(self.bytes.len());
         self.offsets.insert(at, begin as u32);
         self.offsets[at + 1..].iter_mut().for_each(|offset| *offset += len);
@@ -112,6 +113,7 @@ impl Keys {
     /// Adds keys that are all greater than the present ones.
     pub(super) fn append(&mut self, other: &Keys) {
         let base = to_u32(self.bytes.len());
+        // Panics unless the largest offset fits in 32 bits.
         to_u32(self.bytes.len() + other.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
         self.offsets.extend(other.offsets[1..].iter().map(|offset| base + offset));

@@ -1,7 +1,7 @@
 //! The keys of a leaf, with their common prefix stored once.
 //!
 //! Neighbouring keys often share a long prefix such as `/registry/pods/default/`. Stored once per leaf it
-//! takes little memory, and a search compares it once.
+//! needs little memory, and a search compares it once.
 
 use super::keys::{Keys, Sorted, common_length};
 use super::node::MAX_NODE_BYTES;
@@ -59,6 +59,7 @@ impl LeafKeys {
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
+        // The prefix shrinks to what the new key shares, and its rest moves into every suffix.
         if !key.starts_with(&self.prefix) {
             let shared = common_length(&self.prefix, key);
             let mut suffixes = Keys::new();
@@ -93,6 +94,7 @@ impl LeafKeys {
         if self.len() < MIN_KEYS_FOR_PREFIX && self.suffixes.byte_len() < MAX_NODE_BYTES / 8 {
             return;
         }
+        // The keys are sorted, so all of them share what the first and the last share.
         let first = self.suffixes.get(0);
         let last = self.suffixes.get(self.len() - 1);
         let more = common_length(first, last);

@@ -178,6 +178,7 @@ impl Index {
         if !self.is_current(position) {
             return self.push(key, version);
         }
+        // Only a new key moves other keys.
         self.shape += u64::from(position.in_leaf.is_err());
         let pushed = self.root.push(&position.children, position.in_leaf, key, version);
         let Some(split) = pushed.split else { return };
@@ -289,6 +290,7 @@ impl Index {
     }
 }
 
+/// Visits the keys of a subtree between two bounds. Here and below, a `start` of `None` means no lower bound.
 fn walk(
     child: &Child,
     start: Option<&[u8]>,
@@ -325,6 +327,7 @@ fn all_visible(
     holds: &mut impl FnMut(&Version) -> bool,
 ) -> bool {
     match &*child.node {
+        // All keys of the subtree were deleted by revision `at`, so no version is visible.
         _ if child.sizes.keys == 0 && child.newest <= at => true,
         Node::Leaf(leaf) => {
             let histories = &leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)];
@@ -338,10 +341,12 @@ fn all_visible(
 }
 
 fn count(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>, at: i64, budget: &mut usize) -> Option<u64> {
+    // The subtree lies inside the range and has not changed since `at`, so its stored count is valid.
     if start.is_none() && end == Bound::Unbounded && child.newest <= at {
         return Some(child.sizes.keys);
     }
     *budget = budget.checked_sub(1)?;
+    // A node counts as much work as eight keys.
     work::count(8);
     match &*child.node {
         Node::Leaf(leaf) => {

@@ -120,6 +120,7 @@ impl Leaf {
         make_room(&mut self.histories, 1);
         self.histories.insert(at, KeyHistory::new(version));
         let len = self.keys.len();
+        // The weight is the leaf's size in bytes, with most of the common prefix counted only once.
         let is_heavy = self.keys.weight() > MAX_NODE_BYTES && len > 1;
         if len <= MAX_LEAF_KEYS && !is_heavy {
             return Pushed::default();
@@ -176,9 +177,12 @@ impl Inner {
         make_room(&mut self.children, 1);
         self.children.insert(at + 1, split.right);
         let len = self.children.len();
+        // Long separators split a node only if each half gets at least two children.
         if len <= FAN_OUT && (self.separators.byte_len() <= MAX_NODE_BYTES || len < 4) {
             return Pushed { replaced, split: None };
         }
+        // If the last child has split, keys probably arrive in ascending order, so the left node stays almost
+        // full.
         let middle = if at + 2 == len { len - 2 } else { self.separators.middle().max(2) };
         Pushed { replaced, split: Some(self.split(middle)) }
     }
@@ -238,6 +242,7 @@ impl Node {
         }
     }
 
+    /// Whether this node and its right neighbour together fill at most three quarters of one node.
     fn fits_with(&self, right: &Node, separator_key: &[u8]) -> bool {
         match (self, right) {
             (Node::Leaf(a), Node::Leaf(b)) => {

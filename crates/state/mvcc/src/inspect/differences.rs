@@ -56,7 +56,7 @@ pub struct Differences {
 const KEYS_PER_CALL: usize = 100_000;
 
 /// The overhead that each differing key adds to the size of a page, in bytes.
-const MIN_BYTES: usize = 64;
+const OVERHEAD_BYTES: usize = 64;
 
 impl Store {
     /// Returns the first page of differing keys in the query's range.
@@ -134,7 +134,7 @@ impl DifferingVersions {
             };
             Some(Side::Record(Record(self.chunks.encode(&header))))
         });
-        self.bytes += MIN_BYTES;
+        self.bytes += OVERHEAD_BYTES;
         self.pairs.push(pair);
     }
 

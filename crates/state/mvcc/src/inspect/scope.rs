@@ -33,6 +33,7 @@ impl Scope {
         let mut flow = ControlFlow::Continue(());
         for part in overlaps(ranges, range) {
             index.walk_existing(&part, i64::MAX, Direction::Ascending, |key, history| {
+                // The walk skips only whole nodes of deleted keys, so each key is checked for existence too.
                 if history.sizes().keys > 0 {
                     flow = visit(key, history);
                 }
@@ -53,6 +54,7 @@ impl Scope {
     }
 }
 
+/// The parts of the sorted, disjoint `ranges` that lie within `range`.
 fn overlaps(ranges: &[KeyRange], range: &KeyRange) -> impl Iterator<Item = KeyRange> {
     let first = ranges.partition_point(|one| match one.end() {
         Bound::Included(last) => last < range.start(),

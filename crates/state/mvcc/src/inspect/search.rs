@@ -1,5 +1,9 @@
 //! Finds keys by size or by a part of their name. Only the index is read, and each call examines a bounded
 //! part of it.
+//!
+//! A *folder* is all keys with a common prefix that ends in a separator. Each result is a [`Part`]: a key or
+//! a folder with its sizes. A [`Usage`] is one page of results, whose names have at most about
+//! [`BYTES_PER_CALL`] bytes.
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
@@ -76,6 +80,7 @@ impl Store {
                 prefix: query.prefix.clone(),
                 scope: query.scope.clone(),
                 separator: Bytes::from_static(b"/"),
+                // Also groups keys without a slash, by prefixes such as `user:`.
                 guess_folders: true,
                 depth: 1,
                 folders_only: false,
@@ -102,6 +107,7 @@ impl Store {
         })
     }
 
+    /// Runs `find` on a snapshot of the index. `find` returns the results, and the key at which to continue.
     fn find(&self, query: &SearchQuery, find: impl FnOnce(&Index) -> (Vec<Part>, Bytes)) -> Usage {
         let (revision, index) = self.current_index();
         let (parts, next) = find(&index);
@@ -124,6 +130,7 @@ fn scan(
     let range = KeyRange::from_request(&start, &prefix_end(&query.prefix));
     query.scope.walk(index, &range, |key, history| {
         let sizes = history.sizes();
+        // `sizes.keys` is 0 for a deleted key, which counts as examined but is not visited.
         if keys >= max_keys || bytes >= MAX_EXAMINED_BYTES || sizes.keys > 0 && visit(key, sizes).is_break() {
             next = Bytes::copy_from_slice(key);
             return ControlFlow::Break(());
@@ -152,6 +159,7 @@ impl Matcher {
         matcher
     }
 
+    /// Returns the length of the partial match after `byte`, given its length `matched` before it.
     fn step(&self, mut matched: usize, byte: u8) -> usize {
         while matched > 0 && self.text[matched] != byte {
             matched = self.fallback[matched];

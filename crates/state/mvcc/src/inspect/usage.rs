@@ -96,10 +96,12 @@ pub(crate) fn list(index: &Index, query: &UsageQuery) -> (Vec<Part>, Bytes) {
     (listing.parts, listing.next)
 }
 
+/// A page that is being filled.
 struct Listing<'a> {
     query: &'a UsageQuery,
     index: &'a Index,
     parts: Vec<Part>,
+    /// The total length of the names in `parts`.
     bytes: usize,
     next: Bytes,
 }
@@ -138,6 +140,7 @@ impl Listing<'_> {
         for level in 1..=self.query.depth {
             let end = folder_end(key, begin, &self.query.separator);
             let Some(end) = end.or_else(|| self.guess_folder(key, begin)) else {
+                // With `folders_only` the key is skipped, which needs no room on the page.
                 let is_listed = self.query.folders_only || self.list(key, true, sizes());
                 return if is_listed { Visited::Key } else { Visited::Full };
             };

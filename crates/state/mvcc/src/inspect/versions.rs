@@ -62,10 +62,12 @@ impl Store {
         let Some(history) = history else { return Ok(page) };
         let mut bytes = 0;
         let wanted = |main: i64| main <= current && (query.before <= 0 || main < query.before);
+        // The index may still have versions that the last compaction has made unreadable; `kept` omits them.
         for version in history.kept(compact).rev().filter(|version| wanted(version.main)) {
             let is_full =
                 page.versions.len() >= query.limit || query.records.is_some_and(|most| bytes >= most);
             let last = page.versions.last().map(|last: &PastVersion| last.info.mod_revision.main);
+            // A page never ends within a transaction, because the next page is addressed by a main revision.
             if is_full && last != Some(version.main) {
                 page.more = true;
                 break;

@@ -51,6 +51,7 @@ impl<'a> TlsFlags<'a> {
             cert_file: file(self.cert),
             key_file: file(self.key),
             trusted_ca_file: file(self.cacert),
+            // With `self_signed`, the server's certificate is not verified.
             self_signed: self.skip_verify,
             ..tls::Settings::default()
         };
@@ -62,9 +63,11 @@ impl<'a> TlsFlags<'a> {
         })?;
         let client = match self.server_name {
             "" => client,
+            // The server's certificate must be valid for this name instead of the endpoint's host.
             name => client.expecting(name.to_owned()),
         };
         Ok((
+            // The protocols that the handshake offers (ALPN).
             client.speaking(&tls::COMMAND_PROTOCOLS),
             has_tls_flags || !self.insecure_transport || self.skip_verify,
         ))
@@ -96,8 +99,8 @@ pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings
             return Err(Failure::args(format!("empty string is passed to --{name} option")));
         }
     }
-    let size = |name: &str, usual| match usize::try_from(flags.int(name)) {
-        Ok(0) | Err(_) => usual,
+    let size = |name: &str, default_size| match usize::try_from(flags.int(name)) {
+        Ok(0) | Err(_) => default_size,
         Ok(size) => size,
     };
     let send = flags.int("max-request-bytes");
@@ -175,6 +178,7 @@ fn variable(name: &str) -> String {
 /// The program is `etcdctl`, and a flag is set both on the command line and in the environment. etcd's
 /// etcdctl refuses that too.
 pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
+    // The flags that an environment variable can set.
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
     let names_cluster = flags.known().iter().any(|flag| flag.name == "cluster" && !flag.is_switch())
@@ -189,9 +193,10 @@ pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Fai
             continue;
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
-            // `--cluster` and `--endpoints` name the cluster, as in a printed command. That must work in any
-            // shell, so the variable is ignored.
+            // A printed command names its cluster with `--cluster` and `--endpoints`. It must reach that
+            // cluster in any shell, so ETCDCTL_DISCOVERY_SRV, which would override the endpoints, is ignored.
             Some(flag) if names_cluster && flag.name == "discovery-srv" => {}
+            // Under the name `cairn`, the command line overrides the environment.
             Some(flag) if !is_etcdctl && flags.is_given(flag.name) => {}
             Some(flag) if flags.is_given(flag.name) => {
                 let message = "conflicting environment variable is shadowed by corresponding command-line flag \
@@ -248,11 +253,11 @@ async fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
     let mut found: Vec<String> = found.into_iter().map(|endpoint| endpoint.url).collect();
     if !flags.is_set("insecure-discovery") {
         found.retain(|endpoint| {
-            let is_good = !endpoint.starts_with("http://");
-            if !is_good {
+            let is_secure = !endpoint.starts_with("http://");
+            if !is_secure {
                 eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
             }
-            is_good
+            is_secure
         });
     }
     if found.is_empty() { Ok(flags.words("endpoints")) } else { Ok(found) }

@@ -77,6 +77,7 @@ pub(super) fn show(response: &Printable<'_>, hex: bool, out: &mut Printer) -> Op
     Some(())
 }
 
+/// Prints the fields of one response. With `hex`, IDs are hexadecimal.
 struct Page<'a> {
     out: &'a mut Printer,
     hex: bool,
@@ -114,14 +115,16 @@ impl Page<'_> {
         self.line("RaftTerm", header.raft_term);
     }
 
-    fn key(&mut self, before: &str, kv: &KeyValue) {
+    /// Prints the fields of a key-value pair. Each field's name begins with `name_prefix`, which is `Prev` or
+    /// empty.
+    fn key(&mut self, name_prefix: &str, kv: &KeyValue) {
         let out = &mut *self.out;
-        go_compat::write_quoted(&kv.key, &mut out.text("\"").text(before).text("Key\" : ").buffer);
-        out.text("\n\"").text(before).text("CreateRevision\" : ").number(kv.create_revision);
-        out.text("\n\"").text(before).text("ModRevision\" : ").number(kv.mod_revision);
-        out.text("\n\"").text(before).text("Version\" : ").number(kv.version);
-        go_compat::write_quoted(&kv.value, &mut out.text("\n\"").text(before).text("Value\" : ").buffer);
-        out.text("\n\"").text(before).text("Lease\" : ");
+        go_compat::write_quoted(&kv.key, &mut out.text("\"").text(name_prefix).text("Key\" : ").buffer);
+        out.text("\n\"").text(name_prefix).text("CreateRevision\" : ").number(kv.create_revision);
+        out.text("\n\"").text(name_prefix).text("ModRevision\" : ").number(kv.mod_revision);
+        out.text("\n\"").text(name_prefix).text("Version\" : ").number(kv.version);
+        go_compat::write_quoted(&kv.value, &mut out.text("\n\"").text(name_prefix).text("Value\" : ").buffer);
+        out.text("\n\"").text(name_prefix).text("Lease\" : ");
         if self.hex {
             write!(out, "{:016x}", kv.lease);
         } else {
@@ -139,8 +142,8 @@ impl Page<'_> {
 
     fn put(&mut self, response: &PutResponse) {
         self.header(&response.header);
-        if let Some(before) = &response.prev_kv {
-            self.key("Prev", before);
+        if let Some(previous) = &response.prev_kv {
+            self.key("Prev", previous);
         }
     }
 
@@ -168,8 +171,8 @@ impl Page<'_> {
         self.header(&Some(notice.header));
         for event in &notice.events {
             self.line("Type", event.r#type().as_str_name());
-            if let Some(before) = &event.prev_kv {
-                self.key("Prev", before);
+            if let Some(previous) = &event.prev_kv {
+                self.key("Prev", previous);
             }
             self.key("", event.kv.as_ref().unwrap_or(&KeyValue::default()));
         }

@@ -14,6 +14,7 @@ use super::printable::Printable;
 use super::{Pieces, Printer};
 use crate::base::client::watch::Notice;
 
+/// Why converting a message to JSON cannot fail; the text for `expect`.
 const ENCODED: &str = "the message was encoded here, and has this type";
 
 /// Prints a response, with a newline.
@@ -54,13 +55,19 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
                 response.leases.iter().map(|lease| format!("{{\"id\":{}}}", lease.id)).collect();
             with_header(&response.header, &format!("\"leases\":[{}]", leases.join(",")))
         }
-        Printable::MemberAdd(response) => members("etcdserverpb.MemberAddResponse", *response, hex),
-        Printable::MemberRemove(_, response) => members("etcdserverpb.MemberRemoveResponse", *response, hex),
-        Printable::MemberUpdate(_, response) => members("etcdserverpb.MemberUpdateResponse", *response, hex),
-        Printable::MemberPromote(_, response) => {
-            members("etcdserverpb.MemberPromoteResponse", *response, hex)
+        Printable::MemberAdd(response) => message_with_ids("etcdserverpb.MemberAddResponse", *response, hex),
+        Printable::MemberRemove(_, response) => {
+            message_with_ids("etcdserverpb.MemberRemoveResponse", *response, hex)
         }
-        Printable::MemberList(response) => members("etcdserverpb.MemberListResponse", *response, hex),
+        Printable::MemberUpdate(_, response) => {
+            message_with_ids("etcdserverpb.MemberUpdateResponse", *response, hex)
+        }
+        Printable::MemberPromote(_, response) => {
+            message_with_ids("etcdserverpb.MemberPromoteResponse", *response, hex)
+        }
+        Printable::MemberList(response) => {
+            message_with_ids("etcdserverpb.MemberListResponse", *response, hex)
+        }
         Printable::Health(all) => list(all.iter().map(|one| {
             let error = match one.error.as_str() {
                 "" => String::new(),
@@ -107,6 +114,7 @@ fn print(response: &Printable<'_>, hex: bool, out: &mut Printer) {
     out.text(&text);
 }
 
+/// Formats a JSON array. Go writes an empty list as `null`.
 fn list(rows: impl Iterator<Item = String>) -> String {
     let rows: Vec<String> = rows.collect();
     if rows.is_empty() { "null".to_owned() } else { format!("[{}]", rows.join(",")) }
@@ -133,6 +141,8 @@ fn deletion(response: &DeleteRangeResponse, out: &mut Printer) {
     in_pieces("etcdserverpb.DeleteRangeResponse", Pieces::of_deletion(response), out);
 }
 
+/// Prints a message of the protobuf type `name` one key at a time, so that its JSON is never in memory as a
+/// whole.
 fn in_pieces(name: &str, pieces: Pieces<'_>, out: &mut Printer) {
     let mut object = Object::begin(Kind::named(name), Style::Go, &mut out.buffer);
     pieces.for_each(|piece| {
@@ -183,7 +193,7 @@ fn txn(response: &TxnResponse, out: &mut Printer) {
 
 /// Formats a message whose type has the full protobuf name `name`. With `hex`, member and cluster IDs are
 /// hexadecimal strings.
-fn members<M: Message>(name: &str, response: &M, hex: bool) -> String {
+fn message_with_ids<M: Message>(name: &str, response: &M, hex: bool) -> String {
     let style = if hex { Style::GoWithHexIds } else { Style::Go };
     let mut text = Vec::new();
     Json { style, ..Json::of(name) }.write(response, &mut text);
@@ -192,13 +202,14 @@ fn members<M: Message>(name: &str, response: &M, hex: bool) -> String {
 
 /// Formats a message whose type has the full protobuf name `name`.
 pub(crate) fn message<M: Message>(name: &str, message: &M) -> String {
-    members(name, message, false)
+    message_with_ids(name, message, false)
 }
 
 /// Writes messages of one type.
 pub(crate) struct Json {
     kind: Kind,
     style: Style,
+    /// A reused buffer for the protobuf encoding, from which `protojson` converts.
     encoded: Vec<u8>,
 }
 

@@ -6,10 +6,11 @@ use crate::base::failure::Failure;
 
 /// The buffer is written once it has this many bytes. A larger buffer would not fit into the processor's
 /// cache.
-const FULL: usize = 128 << 10;
+const FLUSH_BYTES: usize = 128 << 10;
 
-/// Collects records, such as lines, and writes them when the buffer is full. Output to a terminal is escaped
-/// write by write, so a record is never split between writes.
+/// Collects records, such as lines, and writes them when the buffer is full. A record is never split between
+/// writes, because control characters in output to a terminal are escaped for each write separately, which
+/// would garble a split character.
 #[must_use]
 pub(crate) struct Printer {
     /// What is not written yet.
@@ -55,7 +56,7 @@ impl Printer {
 
     /// Ends a record, and writes the buffer if it is full.
     pub(crate) fn end_record(&mut self) {
-        if self.buffer.len() >= FULL {
+        if self.buffer.len() >= FLUSH_BYTES {
             self.write();
         }
     }

@@ -116,6 +116,7 @@ fn alarm(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{kind}", alarm.member_id)
 }
 
+/// Prints one response. With `hex`, keys and values are escaped as hexadecimal.
 struct Page<'a> {
     out: &'a mut Printer,
     hex: bool,
@@ -216,6 +217,7 @@ impl Page<'_> {
 
     fn role(&mut self, role: &str, response: &AuthRoleGetResponse) {
         self.line(&format!("Role {role}"));
+        // The role root may read and write all keys without any stored permission.
         let all = Permission { key: "".into(), range_end: "\0".into(), perm_type: Type::Readwrite.into() };
         let is_root = role == "root" && response.perm.is_empty();
         let permissions = if is_root { std::slice::from_ref(&all) } else { &response.perm[..] };

@@ -9,6 +9,7 @@ use crate::base::terminal::columns;
 
 /// A table with borders: headings are centred, cells are right-aligned.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    // As in etcdctl's tables, headings are in upper case, with spaces for underscores.
     let header: Vec<String> = header.iter().map(|name| name.replace('_', " ").to_uppercase()).collect();
     let lines = rows.iter().chain([&header]);
     let widths: Vec<usize> = (0..header.len())

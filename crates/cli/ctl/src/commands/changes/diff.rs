@@ -27,6 +27,7 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = cluster.output.is_json("diff")?;
     scope.resolve(&call, &cluster).await?;
+    // This only warns about a namespace or kind that no object has.
     scope.check_names(&cluster).await;
     let (key, range_end) = scope.range();
     let revision_flag = |flag| RevisionFlag { flag, text: call.flags.text(flag) };
@@ -52,6 +53,7 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     .await?;
     // The difference between two past revisions is the same on every undamaged member that has them, so it
     // needs no quorum.
+    // Revision 0 means the current one, and a time could resolve differently on a stale member.
     let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
     if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) {
         Ok(())

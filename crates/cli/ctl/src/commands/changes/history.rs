@@ -58,6 +58,7 @@ pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
             print_objects(&cluster, &call, request.clone(), &all).await?;
         }
         notes(&all).iter().for_each(|note| eprintln!("{note}"));
+        // The user may have given a prefix instead of a key.
         if all.versions.is_empty() && cluster.has_quorum() {
             point_to_log(&cluster, &request.key).await;
         }
@@ -80,6 +81,7 @@ async fn print_objects(
     };
     for (at, version) in all.versions.iter().enumerate().filter(|(_, version)| !version.deleted) {
         let before = all.versions.get(at + 1).or(older.first()).map_or(&[][..], |before| &before.value);
+        // If the previous version is not a comparable object, the whole object is shown.
         let lines =
             object_diff(before, &version.value, call).or_else(|| object_diff(&[], &version.value, call));
         if let Some(lines) = lines.filter(|lines| !lines.is_empty() && !version.value.is_empty()) {
@@ -130,8 +132,9 @@ fn notes(all: &HistoryResponse) -> Vec<String> {
     if let Some(newest) = all.versions.iter().find(|version| version.time > 0) {
         notes.push(format!("Times are in this machine's time zone ({}).", Time::local(newest.time).zone()));
     }
-    let begins = all.versions.last().is_some_and(|oldest| oldest.version == 1);
-    if !all.more && !begins && all.compact_revision > 0 {
+    // Whether the list reaches back to the key's creation.
+    let has_creation = all.versions.last().is_some_and(|oldest| oldest.version == 1);
+    if !all.more && !has_creation && all.compact_revision > 0 {
         notes.push(format!(
             "The history before revision {} is compacted, so older versions cannot be shown.",
             all.compact_revision

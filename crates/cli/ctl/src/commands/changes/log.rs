@@ -64,6 +64,8 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         Some(revision_flag) => revision_flag.last_revision(&cluster).await?,
         None => cluster.revision,
     };
+    // A `--since` after the end of the listing is refused, unless it is a time and there is no `--until`:
+    // such a time can resolve to a revision that was written after the command began.
     if let Some(PointInTime::Revision(after)) = since
         && after > to_revision
         && revision_flag("since").is_some_and(|revision_flag| {
@@ -73,6 +75,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         return Err(since_too_late(after, to_revision));
     }
     let mut printer = Printer::new(&call, &cluster.output, cluster.flags.clone())?;
+    // The printer needs the API servers' roots to recognize the deletion of a container.
     printer.assume_roots(&scope, tenants::known(&cluster).await);
     let mut reader = Reader {
         cluster: &cluster,
@@ -85,6 +88,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     if follows {
         cluster.remember_revision(cluster.revision).await;
     }
+    // `--follow` prints the oldest entry first, so the past entries are collected and then reversed.
     let mut backlog = Vec::new();
     let end =
         read_back(&mut reader, request.clone(), since, limit(&call), follows.then_some(&mut backlog)).await?;
@@ -165,6 +169,7 @@ enum End {
     Complete,
     /// The limit is reached. Older entries may exist at this revision and before it.
     Limit(i64),
+    /// The revisions up to this one are compacted.
     Compacted(i64),
 }
 
@@ -183,9 +188,11 @@ async fn read_back(
     };
     request.from_revision = after.saturating_add(1);
     loop {
+        // `--author` is applied here and not by the member, so the number of entries to request is unknown.
         request.limit = if reader.author.is_set() { PAGE } else { limit.min(PAGE) } as u32;
         let page = reader.send(request.clone()).await?;
         for entry in page.entries {
+            // The entry is older than `--since`. The time 0 means unknown, and such an entry is listed.
             if (1..not_before).contains(&entry.time) {
                 return Ok(End::Complete);
             }
@@ -202,7 +209,8 @@ async fn read_back(
             }
         }
         match page.next_revision {
-            // Revision 1 has no changes.
+            // 0 means that there is no further page. Revision 1 has no changes, so its compaction loses
+            // nothing.
             0 if page.compact_revision > after.max(1) => return Ok(End::Compacted(page.compact_revision)),
             0 => return Ok(End::Complete),
             next if limit == 0 => return Ok(End::Limit(next)),
@@ -234,8 +242,8 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
                 request.from_revision = page.next_revision;
                 continue;
             }
-            // New revisions are read one poll later, when the members that served them have recorded their
-            // authors.
+            // The revisions up to `newest` are not read until the next poll. By then the members that served
+            // those writes have recorded their authors.
             request.from_revision = request.from_revision.max(request.to_revision + 1);
             let newest = page.header.unwrap_or_default().revision;
             if newest > request.to_revision {
@@ -278,6 +286,8 @@ impl Reader<'_> {
             Err(error) => return Err(point_in_time::out_of_range(self.cluster, error).await),
         };
         self.printer.find_roots(self.cluster, &page.entries).await?;
+        // Only the server that served a write knows its author. So the replicas that the member cannot reach
+        // are queried directly.
         for other in self.replica_authors.send(&mut page.unreachable, request).await {
             let mut authors =
                 BTreeMap::from_iter(other.entries.into_iter().map(|one| (one.revision, one.author)));

@@ -131,12 +131,14 @@ struct Undo<'a> {
     only: Revisions,
     /// The revisions that this run wrote, and those of `--written`.
     written: Revisions,
+    /// The checksum of the plan, which printed commands carry in `--plan`.
     sum: PlanSum,
     rules: Rules,
     /// The keys of `--overwrite`.
     overwritten: BTreeSet<Bytes>,
     /// The terminating containers that the plan makes active again.
     stopped: BTreeSet<Container>,
+    /// The reasons why Kubernetes could not use objects that the plan writes.
     blockers: Blockers,
     /// Sorted by key while the plan is made, and then in the order of writing.
     steps: Vec<Step>,
@@ -158,7 +160,7 @@ impl<'a> Undo<'a> {
             Target::find(call, cluster, &scope, location.clone(), given).await?;
         let source = backup.as_ref().map(|backup| backup.flags.clone());
         let source = source.or(location.map(|location| location.flags())).unwrap_or_default();
-        // Reading a backup can take long.
+        // Reading a backup can take long, so the current revision is read again afterwards.
         let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
         let given = given.unwrap_or(current);
         if given > current {
@@ -226,6 +228,8 @@ impl<'a> Undo<'a> {
         }
         undo.keep_only().await?;
         undo.scope.find_roots(cluster, undo.steps.iter().filter_map(|step| step.wanted.as_ref())).await?;
+        // An encrypted container hides whether it is terminating, so one that has changed and lost objects is
+        // assumed to be.
         undo.stopped.extend(sweep::possibly_stopped(&undo.scope, &undo.steps));
         objects::skip_terminating_versions(
             History::of(cluster, undo.backup.as_ref()),
@@ -235,6 +239,8 @@ impl<'a> Undo<'a> {
         .await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
+        // A sweep is Kubernetes' deletion of a container's objects. The undo later waits only for those that
+        // may still run.
         undo.forget_finished_sweeps().await?;
         // If `--seen` is compacted, no key is put back: it may have been created and deleted again in the
         // compacted revisions.
@@ -376,6 +382,7 @@ impl<'a> Undo<'a> {
                 return;
             }
             self.stopped.extend(sweep::stopped(&self.scope, &difference));
+            // Kubernetes' Leases and Events are left alone unless the user has selected them explicitly.
             let is_spared = self.scope.spares(&difference);
             if let Some(step) = self.rules.step(difference) {
                 let action = if is_spared { Action::Spared } else { step.action };
@@ -412,6 +419,7 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
+    /// Whether the plan's checksum matches `--plan`.
     fn has_given_sum(&self) -> bool {
         u32::from_str_radix(self.call.flags.text("plan"), 16).is_ok_and(|printed| self.sum.matches(printed))
     }
@@ -471,6 +479,8 @@ impl<'a> Undo<'a> {
             Ok(())
         };
         if let Some(backup) = backup {
+            // The backups yield differences only from the cluster to their own state, so the direction is
+            // swapped.
             let back = backup.differences(self.cluster, self.current, self.seen).await?.into_iter();
             mark(
                 back.map(|Difference { before, after }| Difference { before: after, after: before })
@@ -484,6 +494,7 @@ impl<'a> Undo<'a> {
         } else {
             point_in_time::differences(self.cluster, request, mark).await?;
         }
+        // Also skip the missing keys that were created and deleted again after `seen`, which no diff shows.
         self.deletions().mark(&mut self.steps, self.current).await.map(drop)
     }
 

@@ -29,12 +29,14 @@ impl Agreement {
         let rows = &scan.topology.members;
         let links = rows.iter().filter_map(|row| Some((row.name.clone(), scan.link(row).ok()?)));
         let voters = Vec::from_iter(links.filter(|(_, link)| !link.is_learner()));
-        // The auth revision is read through the Raft log, and etcd 3.4 panics at that entry. A member that is
-        // down may run 3.4, which is ruled out only if some member runs Cairn.
-        let may_log = voters.iter().any(|(_, link)| link.is_cairn)
+        // Reading the auth revision proposes a Raft entry, at which etcd 3.4 panics. A member that is down
+        // could run 3.4 unnoticed. So the auth revision is compared only if some member runs Cairn, which
+        // rules that out.
+        let may_read_auth_revision = voters.iter().any(|(_, link)| link.is_cairn)
             && !voters.iter().any(|(_, link)| link.status.version.starts_with("3.4."));
         let subjects = [Subject::Members, Subject::AuthRevision];
-        let subjects = if may_log && scan.anchor.has_quorum { &subjects[..] } else { &subjects[..1] };
+        let subjects =
+            if may_read_auth_revision && scan.anchor.has_quorum { &subjects[..] } else { &subjects[..1] };
         let (comparison, mut findings) =
             tokio::join!(compare(&voters, subjects, MAX_WAIT), misplaced_learners(rows, &voters));
         for difference in &comparison.differences {
@@ -75,6 +77,8 @@ impl Agreement {
 /// is repeated after a pause.
 async fn misplaced_learners(rows: &[ServerRow], voters: &[(String, Link)]) -> Vec<Finding> {
     let is_misplaced = |learner: &ServerRow, overview: &OverviewResponse| {
+        // "to field mismatch" is the refusal of a member that has another ID than the dialled one. That is
+        // expected if the learner is to replace that member in an automatic repair.
         let reaches_another =
             |peer: &Peer| peer.dial_failure.contains("to field mismatch") && !peer.is_repair_successor;
         overview.peers.iter().any(|peer| peer.id == learner.listed.id && reaches_another(peer))

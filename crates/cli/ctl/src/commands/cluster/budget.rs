@@ -1,4 +1,8 @@
 //! The memory budgets of the members, as `status` and `top` show them.
+//!
+//! A request reserves memory from its member's budget, and waits or is refused if there is not enough. A
+//! budget's `limit` is the memory of the whole process, and its `capacity` is the part that requests can
+//! reserve.
 
 use std::cmp::Reverse;
 
@@ -10,7 +14,7 @@ use crate::base::output;
 use crate::base::table::Table;
 
 /// The most clients that are listed.
-const CLIENTS: usize = 10;
+const MAX_CLIENTS: usize = 10;
 
 /// The budgets by the name of their member. Members that run etcd have none.
 #[derive(Default)]
@@ -61,7 +65,7 @@ impl Budgets {
             all.extend(budget.clients.iter().map(|client| (name, client)));
         }
         all.sort_by_key(|(_, client)| Reverse(client.waiting.saturating_add(client.refused)));
-        let rows = all.into_iter().take(CLIENTS).map(|(name, client)| {
+        let rows = all.into_iter().take(MAX_CLIENTS).map(|(name, client)| {
             let user =
                 if client.user.is_empty() { String::new() } else { format!(" (user {})", client.user) };
             let who = human::one_line(&format!("{}{user}", client.address));

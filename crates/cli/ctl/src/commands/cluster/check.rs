@@ -31,7 +31,7 @@ const ROUNDS: usize = 3;
 const SHORT_LEASE: i64 = 2;
 /// How long after its TTL a lease may expire. The leader checks leases twice a second, and deletes keys in
 /// batches.
-const LEASE_LATE: Duration = Duration::from_secs(3);
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(3);
 /// The TTL of the lease of all other keys, in seconds.
 const LONG_LEASE: i64 = 120;
 /// The largest accepted difference between the members' clocks, in milliseconds.
@@ -41,7 +41,7 @@ const SYNC_TARGET: f64 = 16.0;
 /// How long members may be behind, or have hashes that cannot be compared.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The advice for problems that members report. Their own texts already have the next steps.
-const MANUAL: &str = "docs/monitoring.md explains each problem under its name.";
+const MANUAL_ADVICE: &str = "docs/monitoring.md explains each problem under its name.";
 
 /// A member that responds.
 struct Member {
@@ -59,7 +59,8 @@ struct Member {
 struct CheckResult {
     check: &'static str,
     /// The text that is printed if the check passes.
-    seen: String,
+    /// The failures. The check passes if there are none.
+    summary: String,
     wrong: Vec<String>,
     advice: &'static str,
 }
@@ -96,7 +97,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     let agreement = Agreement::of(&scan).await;
     findings.extend((!agreement.findings.is_empty()).then(|| CheckResult {
         check: "agreement",
-        seen: String::new(),
+        summary: String::new(),
         wrong: agreement.findings.iter().map(ToString::to_string).collect(),
         advice: "Do not change members, users or roles until the members agree again.",
     }));
@@ -109,7 +110,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         }
         Err(why) => findings.push(CheckResult {
             check: "writes",
-            seen: String::new(),
+            summary: String::new(),
             wrong: vec![format!("{} does not accept writes: {why}", first.name)],
             advice: if cluster.has_quorum() {
                 "`cairn status` shows alarms, and what to do about them."
@@ -127,7 +128,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     // A learner refuses to hash its data.
     if voters.len() < members.len() && data.wrong.is_empty() {
-        data.seen += "; learners are not compared";
+        data.summary += "; learners are not compared";
     }
     data.advice = agreement.next_step().unwrap_or(data.advice);
     findings.push(data);
@@ -144,20 +145,22 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     for mut finding in [syncs(&measured), clocks(&measured)] {
         let names: Vec<&str> = others.iter().map(|member| member.name.as_str()).collect();
         match (measured.is_empty(), names.is_empty()) {
-            (true, _) => "not measured: all members run etcd".clone_into(&mut finding.seen),
-            (false, false) => finding.seen += &format!("; not measured on etcd ({})", names.join(", ")),
+            (true, _) => "not measured: all members run etcd".clone_into(&mut finding.summary),
+            (false, false) => finding.summary += &format!("; not measured on etcd ({})", names.join(", ")),
             (false, true) => {}
         }
         findings.push(finding);
     }
     findings.push(certificates(&call, &members).await);
+    // Adds problems of standbys to `rows`, and returns a note about those that did not respond in time.
     let untested = super::standbys::examine(&cluster.settings, &mut rows).await;
-    for (check, seen) in [
+    for (check, summary) in [
         ("backups", super::problems::encryption(&rows)),
         ("warning", untested.map(|note| format!("standbys not checked, {note}"))),
     ] {
-        findings.extend(seen.map(|seen| CheckResult { check, seen, wrong: Vec::new(), advice: "" }));
+        findings.extend(summary.map(|summary| CheckResult { check, summary, wrong: Vec::new(), advice: "" }));
     }
+    // If the member lists differ, replacing a member could do harm, so that advice is removed.
     agreement.correct_advice(&mut rows);
     super::problems::of(&rows).iter().for_each(|(names, problem)| add(&mut findings, names, problem));
     match output.format {
@@ -175,7 +178,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
 fn add(findings: &mut Vec<CheckResult>, names: &str, problem: &Problem) {
     let text = format!("{names}: {}", problem.text);
     if problem.rank() == Severity::Warning {
-        return findings.push(CheckResult { check: "warning", seen: text, wrong: Vec::new(), advice: "" });
+        return findings.push(CheckResult { check: "warning", summary: text, wrong: Vec::new(), advice: "" });
     }
     let check = match Kind::ALL.iter().find(|kind| problem.is(**kind)) {
         Some(Kind::DiskSlow | Kind::DiskStalled | Kind::DiskNearlyFull) => "disks",
@@ -188,7 +191,12 @@ fn add(findings: &mut Vec<CheckResult>, names: &str, problem: &Problem) {
     let text = format!("{text} [{}: {}]", problem.severity, problem.name);
     match findings.iter_mut().find(|finding| finding.check == check) {
         Some(finding) => finding.wrong.push(text),
-        None => findings.push(CheckResult { check, seen: String::new(), wrong: vec![text], advice: MANUAL }),
+        None => findings.push(CheckResult {
+            check,
+            summary: String::new(),
+            wrong: vec![text],
+            advice: MANUAL_ADVICE,
+        }),
     }
 }
 
@@ -202,12 +210,12 @@ fn prefix() -> Result<String, Failure> {
 /// only mentioned, because it does no harm.
 fn scan_findings(scan: &Scan) -> Option<CheckResult> {
     let all = &scan.topology.findings;
-    let (spare, wrong): (Vec<_>, Vec<_>) =
+    let (unresponsive, wrong): (Vec<_>, Vec<_>) =
         all.iter().partition(|one| one.kind == topology::Kind::Unresponsive);
     let wrong: Vec<String> = wrong.iter().map(ToString::to_string).collect();
-    (!spare.is_empty() || !wrong.is_empty()).then(|| CheckResult {
+    (!unresponsive.is_empty() || !wrong.is_empty()).then(|| CheckResult {
         check: "survey",
-        seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
+        summary: Vec::from_iter(unresponsive.iter().map(|one| one.text.as_str())).join("; "),
         wrong,
         advice: "For details, run `cairn status` with the same --endpoints.",
     })
@@ -226,7 +234,7 @@ async fn reach(cluster: &Cluster, scan: &Scan) -> (Vec<Member>, CheckResult) {
     let members: Vec<Member> = read.into_iter().flatten().collect();
     let finding = CheckResult {
         check: "members",
-        seen: format!("{} of {all} respond", members.len()),
+        summary: format!("{} of {all} respond", members.len()),
         wrong,
         advice: Kind::MemberDown.next_step(),
     };
@@ -269,9 +277,9 @@ impl WriteChecks<'_> {
     /// Writes through each member, and reads through all.
     async fn reads(&self, members: &[&Member], lease: i64) -> CheckResult {
         let key = format!("{}reads", self.prefix);
-        let mut seen = 0;
+        let mut current_reads = 0;
         let mut wrong = Vec::new();
-        let mut is_old = false;
+        let mut has_stale_read = false;
         for round in 0..ROUNDS {
             for writer in members {
                 let value = format!("{round} {}", writer.name);
@@ -287,9 +295,9 @@ impl WriteChecks<'_> {
                 }
                 for reader in members {
                     match self.value(reader, &key).await {
-                        Ok(Some(found)) if found == value => seen += 1,
+                        Ok(Some(found)) if found == value => current_reads += 1,
                         Ok(found) => {
-                            is_old = true;
+                            has_stale_read = true;
                             wrong.push(format!(
                                 "stale read: {} returned {found:?} after {} had acknowledged the write of \
                                  {value:?}",
@@ -306,9 +314,9 @@ impl WriteChecks<'_> {
         wrong.dedup();
         CheckResult {
             check: "reads",
-            seen: format!("{} saw the newest write", human::count(seen, "read", "reads")),
+            summary: format!("{} saw the newest write", human::count(current_reads, "read", "reads")),
             wrong,
-            advice: if is_old {
+            advice: if has_stale_read {
                 "A linearizable read must never be stale. Save the server logs of all members, and report \
                  this bug."
             } else {
@@ -320,7 +328,7 @@ impl WriteChecks<'_> {
 
     /// Grants a short lease with a key, and waits until the key is gone.
     async fn lease(&self, member: &Member) -> CheckResult {
-        let (seen, wrong) = match self.end_of_lease(member).await {
+        let (summary, wrong) = match self.end_of_lease(member).await {
             Ok((ttl, lived, _)) if lived < ttl => (
                 String::new(),
                 vec![format!("a lease with a TTL of {ttl:?} expired early, after {lived:.1?}")],
@@ -342,7 +350,7 @@ impl WriteChecks<'_> {
         };
         CheckResult {
             check: "leases",
-            seen,
+            summary,
             wrong,
             advice: "The leader is overloaded, or has just changed. Check its server log, CPU and disk.",
         }
@@ -355,7 +363,7 @@ impl WriteChecks<'_> {
         let started = Instant::now();
         let granted = self.send(&member.link.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
         // The revocation, and the read that finds it, take about as long as the grant.
-        let slack = LEASE_LATE + 3 * started.elapsed();
+        let slack = MAX_EXPIRY_DELAY + 3 * started.elapsed();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let put = PutRequest { key: key.clone().into(), lease: granted.id, ..Default::default() };
         self.send(&member.link.client, put).await?;
@@ -369,9 +377,9 @@ impl WriteChecks<'_> {
 
 /// Compares the keys of all voters.
 async fn data(members: &[&Member], lacks_members: bool) -> CheckResult {
-    let passed = |seen| CheckResult { check: "data", seen, wrong: Vec::new(), advice: "" };
+    let passed = |summary| CheckResult { check: "data", summary, wrong: Vec::new(), advice: "" };
     let failed =
-        |wrong, advice| CheckResult { check: "data", seen: String::new(), wrong: vec![wrong], advice };
+        |wrong, advice| CheckResult { check: "data", summary: String::new(), wrong: vec![wrong], advice };
     if members.len() < 2 {
         return match lacks_members {
             true => failed(
@@ -405,7 +413,7 @@ async fn data(members: &[&Member], lacks_members: bool) -> CheckResult {
 fn syncs(members: &[&Member]) -> CheckResult {
     let p99s =
         Vec::from_iter(members.iter().map(|member| (member.name.as_str(), member.overview.log_sync_p99)));
-    CheckResult { check: "disks", seen: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL }
+    CheckResult { check: "disks", summary: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL_ADVICE }
 }
 
 /// Formats each member's 99th percentile of WAL syncs, given in seconds, beside the target. Missing the
@@ -431,7 +439,7 @@ fn describe_syncs(p99s: &[(&str, f64)]) -> String {
 fn clocks(members: &[&Member]) -> CheckResult {
     let slowest = members.iter().min_by_key(|member| member.clock.0);
     let fastest = members.iter().max_by_key(|member| member.clock.0);
-    let mut seen = String::new();
+    let mut summary = String::new();
     let mut wrong = Vec::new();
     if let (Some(slow), Some(fast)) = (slowest, fastest) {
         let apart = fast.clock.0 - slow.clock.0;
@@ -442,9 +450,9 @@ fn clocks(members: &[&Member]) -> CheckResult {
                 fast.name, slow.name
             ));
         }
-        seen = format!("the members' clocks differ by at most {} ms", apart + uncertainty);
+        summary = format!("the members' clocks differ by at most {} ms", apart + uncertainty);
     }
-    CheckResult { check: "clocks", seen, wrong, advice: Kind::ClocksDiffer.next_step() }
+    CheckResult { check: "clocks", summary, wrong, advice: Kind::ClocksDiffer.next_step() }
 }
 
 /// Checks the certificates that no member reports: those that a proxy or etcd presents, and the files of this
@@ -453,6 +461,8 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
     let mut served = Vec::new();
+    // `served` has the expiry times that members report, and already warn about. `known` has those that only
+    // this command sees, and `unreported` the members that report none.
     let mut known = Vec::new();
     let mut unreported = Vec::new();
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
@@ -471,7 +481,7 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let describe =
         |(time, name): &(i64, String)| format!("{}, of the {}", human::time(*time), human::one_line(name));
     let of_servers = served.iter().chain(&known[..known.len() - own.len()]).min();
-    let mut seen = match (served.iter().chain(&known).min(), of_servers) {
+    let mut summary = match (served.iter().chain(&known).min(), of_servers) {
         // If the command's own certificate expires first, the members' date is shown too, because an operator
         // who has renewed their certificates looks for it.
         (Some(first), Some(other)) if first.0 < other.0 => {
@@ -481,14 +491,14 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
         (None, None) => "clients connect without TLS".to_owned(),
     };
     if !unreported.is_empty() {
-        seen += &format!("; peer certificates and CAs are not reported by {}", unreported.join(", "));
+        summary += &format!("; peer certificates and CAs are not reported by {}", unreported.join(", "));
     }
     let expiries =
         known.into_iter().map(|(time, description)| CertificateExpiry { description, time }).collect();
     let problems = of_certificates(&Certificates { expiries, ..Default::default() }, now());
     CheckResult {
         check: "certificates",
-        seen,
+        summary,
         wrong: problems.into_iter().map(|one| one.text).collect(),
         advice: Kind::CertificateExpires.next_step(),
     }
@@ -496,9 +506,9 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
 
 fn plain(findings: &[CheckResult]) -> String {
     let mut lines = String::new();
-    for CheckResult { check, seen, wrong, advice } in findings {
+    for CheckResult { check, summary, wrong, advice } in findings {
         if wrong.is_empty() {
-            lines += &format!("ok     {check}: {seen}\n");
+            lines += &format!("ok     {check}: {summary}\n");
             continue;
         }
         wrong.iter().for_each(|wrong| lines += &format!("WRONG  {check}: {wrong}\n"));
@@ -508,14 +518,14 @@ fn plain(findings: &[CheckResult]) -> String {
 }
 
 fn json(findings: &[CheckResult]) -> String {
-    let each = findings.iter().map(|CheckResult { check, seen, wrong, advice }| {
+    let each = findings.iter().map(|CheckResult { check, summary, wrong, advice }| {
         let wrong: Vec<String> = wrong.iter().map(|wrong| json_string(wrong)).collect();
         let advice = if wrong.is_empty() { "" } else { advice };
         format!(
             r#"{{"check":{},"ok":{},"seen":{},"wrong":[{}],"advice":{}}}"#,
             json_string(check),
             wrong.is_empty(),
-            json_string(seen),
+            json_string(summary),
             wrong.join(","),
             json_string(advice)
         )

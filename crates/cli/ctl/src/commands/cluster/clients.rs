@@ -53,6 +53,7 @@ async fn clients(mut call: Call) -> Result<(), Failure> {
         0 => MAX_ROWS as u32,
         limit => u32::try_from(limit).unwrap_or(u32::MAX),
     };
+    // The command queries every server itself, so no server is to collect the others' responses.
     let request = ClientsRequest { prefix, limit, whole_cluster: false };
     let lists_watches = call.flags.is_set("watches");
     let cluster = Cluster::connect_without_quorum(&mut call).await?;
@@ -120,6 +121,7 @@ fn behind(watch: &ClientWatch) -> String {
 }
 
 fn note(connection: &ClientConnection, now: i64) -> String {
+    // `connection.unread` is the seconds for which the client has not read what was sent to it.
     let unread =
         (connection.unread > 0.0).then(|| format!("not reading for {}", shown_duration(connection.unread)));
     let expiry = Some(connection.certificate_expiry).filter(|expiry| *expiry != 0);

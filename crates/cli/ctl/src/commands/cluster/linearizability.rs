@@ -28,10 +28,15 @@ async fn run(call: Call) -> Result<(), Failure> {
     }
 }
 
+/// Runs the test, and returns the exit code for its verdict.
 async fn check(mut call: Call) -> Result<u8, Failure> {
     let failure = |error| Failure::new(NO_VERDICT, format!("{error:#}"));
+    // The test starts each server through a child process that runs this same command. In such a child, this
+    // call executes the server; otherwise it does nothing.
     faulttest::become_server(&call.flags, &call.args).map_err(failure)?;
     let options = Options::read(&call.flags, &call.args).map_err(failure)?;
+    // A history that was recorded earlier is only checked. An external cluster is one that the test does not
+    // start itself.
     if !options.is_recorded {
         let external = if options.is_external { Some(settings::read(&mut call).await?) } else { None };
         let mut signals = Signals::catch()?;

@@ -9,6 +9,7 @@ use api::problems::Kind;
 
 use crate::connection::scan::topology::ServerRow;
 
+/// Converts a row into the diagnosis' input: what is known about one server.
 fn report(row: &ServerRow) -> Report<'_> {
     Report {
         id: row.listed.id,
@@ -41,6 +42,7 @@ pub(super) fn of(rows: &[ServerRow]) -> Vec<(String, Problem)> {
     let reports = reports(rows);
     let mut found: Vec<(BTreeSet<String>, Problem)> = Vec::new();
     for (reporter, problem) in diagnosis::all(&reports).into_iter().filter(|(_, one)| is_shown(one)) {
+        // A problem is listed under the servers that it is about, or else under the server that reports it.
         let subjects = diagnosis::subjects(reporter, &problem, &reports);
         let names = if subjects.is_empty() { vec![reporter] } else { subjects };
         let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned));
@@ -68,10 +70,12 @@ pub(super) fn overviews(rows: &[ServerRow]) -> impl Iterator<Item = &OverviewRes
     rows.iter().filter_map(|row| row.overview.as_ref().ok())
 }
 
+/// The name and the overview of the leader.
 pub(super) fn leader(rows: &[ServerRow]) -> Option<(&str, &OverviewResponse)> {
     diagnosis::leader(&reports(rows))
 }
 
+/// The largest number of revoked certificates that any of these servers knows.
 pub(super) fn most_revoked(rows: &[ServerRow]) -> u64 {
     diagnosis::most_revoked(&reports(rows))
 }
@@ -86,7 +90,8 @@ pub(super) fn encryption(rows: &[ServerRow]) -> Option<String> {
     Some(match encrypts(leader)? {
         true if lacking.is_empty() => "encrypted".to_owned(),
         true => format!("encrypted; there is no key on {lacking} (set --backup-key-file)"),
-        // A leader that lacks the key of encrypted backups writes none.
+        // The leader has no key and has written no backup. The existing backups may be encrypted, in which
+        // case it writes none, so "not encrypted" could be wrong.
         false if leader.backup.as_ref()?.time == 0 => return None,
         false => "not encrypted (no --backup-key-file)".to_owned(),
     })

@@ -67,6 +67,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         drop_writes,
         ignore_unreadable_backups: call.flags.is_set("ignore-unreadable-backups"),
     };
+    // The action `Get` changes nothing. With it, the field `dry_run` selects the promotion whose checks the
+    // replica runs; `Get` there selects none.
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
     let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
     let max_wait = if call.flags.is_given("command-timeout") { call.timeout() } else { MAX_WAIT };
@@ -117,6 +119,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         response.checks.push(members(scan));
     }
 
+    // The replica restarts as the new cluster. Poll until it reports the finished promotion.
     let until = Instant::now() + max_wait;
     while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
         if Instant::now() > until {
@@ -209,6 +212,7 @@ fn checks(checks: &[PromotionCheck], all: bool) -> String {
     checks.iter().filter(|check| all || check.verdict() != Verdict::Ok).map(line).collect()
 }
 
+/// The action that the flags select. A dry run is [`Action::Get`].
 fn action(call: &Call) -> Result<Action, Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!(
@@ -233,6 +237,8 @@ fn action(call: &Call) -> Result<Action, Failure> {
     }
 }
 
+/// Reads the purpose of an unplanned promotion: to replace the source cluster (`--failover`), or to copy it
+/// (`--copy`).
 fn intent(call: &Call) -> Result<Intent, Failure> {
     let has_other = ["planned", "revert"].into_iter().any(|flag| call.flags.is_set(flag));
     match (call.flags.is_set("failover"), call.flags.is_set("copy"), has_other) {

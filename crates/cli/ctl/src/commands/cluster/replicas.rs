@@ -16,6 +16,7 @@ use crate::connection::scan::topology::ServerRow;
 /// neither sends a replica's version nor passes it on, and an upgrade begins with the replicas.
 pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [ServerRow]) {
     let tree = Tree::new(overviews(rows));
+    // A replica is current if it is replicating, and so is known to run.
     let lacking = tree.reports().filter(|one| one.is_current && one.cairn_version.is_empty());
     let queries = lacking.map(async |replica| {
         let named = overviews(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);

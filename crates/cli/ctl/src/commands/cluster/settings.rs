@@ -36,6 +36,7 @@ async fn settings(mut call: Call) -> Result<(), Failure> {
     let mut processes = cluster.reach_members_and_replicas().await?;
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, SettingsRequest::default()).await?;
+    // Merges the responses into one entry per setting, with the servers that have each value.
     let mut all = api::settings::compare(by_name, missing);
     let names = Vec::from_iter(call.args.iter().map(|name| name.trim_start_matches('-')));
     if let Some(name) = names.iter().find(|name| all.settings.iter().all(|one| one.name != **name)) {

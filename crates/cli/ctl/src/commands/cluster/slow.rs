@@ -60,6 +60,7 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
         Responses::of(&cluster, &mut processes, request).await?;
     let responses = by_name.into_iter().map(|(_, response)| response);
     let all = api::slowness::explain(responses, missing, request.request_limit());
+    // The servers' raw measurements were needed only for the explanation.
     let all = SlowResponse { processes: Vec::new(), ..all };
 
     let is_human_readable = matches!(cluster.output.format, Format::Simple | Format::Table);
@@ -115,6 +116,7 @@ fn explanation(all: &SlowResponse, locks: Vec<String>) -> String {
     let mut lines = vec![all.summary.clone()];
     for (place, finding) in all.findings.iter().enumerate() {
         // The summary already has the text of the first finding.
+        // `ended` is the time at which the cause was last seen, or 0 if it persists.
         match finding.ended {
             _ if place == 0 => {}
             0 => lines.push(format!("Also: {}", finding.text)),
@@ -145,6 +147,7 @@ fn table(requests: &[TimedRequest]) -> Table {
     let mut table =
         Table::new(&[" ended", "took", " stages", " at", " method", "size", " result", " keys", " client"]);
     for request in requests {
+        // `ranked` returns the name and the seconds of each stage, the longest first.
         let stages = request.stages.unwrap_or_default().ranked().into_iter();
         let shown = stages
             .filter(|(_, seconds)| *seconds >= SMALLEST_SHARE * request.seconds)

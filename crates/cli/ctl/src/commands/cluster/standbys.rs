@@ -16,7 +16,7 @@ use crate::base::human;
 use crate::connection::scan::topology::ServerRow;
 
 /// The timeout for connecting to a standby, which limits how long it can delay the command.
-const LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most standbys that are tried.
 const MAX_STANDBYS: usize = 32;
 
@@ -26,22 +26,27 @@ const MAX_STANDBYS: usize = 32;
 pub(super) async fn examine(settings: &Settings, rows: &mut [ServerRow]) -> Option<String> {
     // Standbys are tried only if a member was reached at its advertised address. Through a tunnel, no
     // advertised address is reachable.
-    let is_inside = rows.iter().any(is_at_advertised_address);
+    let reaches_advertised_urls = rows.iter().any(is_at_advertised_address);
     let tree = Tree::new(overviews(rows));
     let tried = Vec::from_iter(
-        tree.reports().filter(|one| is_inside && one.is_standby && one.is_current).take(MAX_STANDBYS),
+        tree.reports()
+            .filter(|one| reaches_advertised_urls && one.is_standby && one.is_current)
+            .take(MAX_STANDBYS),
     );
     let urls = BTreeSet::from_iter(tried.iter().flat_map(|one| &one.client_urls));
     // A handshake is enough, so no password or token is sent.
-    let settings = &Settings { dial_timeout: 2 * LIMIT, ..settings.clone() };
-    let attempts =
-        urls.into_iter().map(async |url| (url, timeout(LIMIT, client::explain(settings, url)).await));
+    let settings = &Settings { dial_timeout: 2 * CONNECT_TIMEOUT, ..settings.clone() };
+    let attempts = urls
+        .into_iter()
+        .map(async |url| (url, timeout(CONNECT_TIMEOUT, client::explain(settings, url)).await));
     let results = BTreeMap::from_iter(join_all(attempts).await);
 
     let mut unusable = BTreeMap::new();
     let mut unresponsive = Vec::new();
     for Replica { id, name, client_urls, .. } in tried {
         let own = Vec::from_iter(client_urls.iter().map(|url| &results[url]));
+        // For each URL, `Ok(None)` means usable, `Ok(Some(why))` unusable, and `Err` a timeout. One usable
+        // URL is enough.
         if own.contains(&&Ok(None)) {
             continue;
         } else if own.iter().any(|result| result.is_err()) {
@@ -61,15 +66,19 @@ pub(super) async fn examine(settings: &Settings, rows: &mut [ServerRow]) -> Opti
             .extend(unusable.get(&(own.header.unwrap_or_default().member_id, own.name.clone())).cloned());
         for one in &mut own.replicas {
             one.problems.extend(unusable.get(&(one.id, one.name.clone())).cloned());
+            // `revoked` is the number of revoked certificates that the replica knows.
             one.problems.extend(lacks_revocations(one.revoked, max_revoked));
         }
     }
     (!unresponsive.is_empty()).then(|| {
-        format!("because they did not respond to this machine within {LIMIT:?}: {}", unresponsive.join(", "))
+        format!(
+            "because they did not respond to this machine within {CONNECT_TIMEOUT:?}: {}",
+            unresponsive.join(", ")
+        )
     })
 }
 
 fn is_at_advertised_address(row: &ServerRow) -> bool {
-    let is_it = |url: &String| url.rsplit("://").next() == row.endpoint.rsplit("://").next();
-    row.absence.is_none() && row.listed.client_ur_ls.iter().any(is_it)
+    let is_endpoint = |url: &String| url.rsplit("://").next() == row.endpoint.rsplit("://").next();
+    row.absence.is_none() && row.listed.client_ur_ls.iter().any(is_endpoint)
 }

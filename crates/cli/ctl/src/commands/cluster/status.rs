@@ -37,12 +37,16 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     let first = cluster.link().overview().await.map_err(failure)?;
     let Topology { members, replicas, names_member, findings } = &scan.topology;
     let mut rows = [&members[..], replicas].concat();
+    // Adds problems of standbys to `rows`, and returns a note about those that did not respond in time.
     let untested = standbys::examine(&cluster.settings, &mut rows).await;
     replicas::add_versions(&cluster, &mut rows).await;
     let agreement = Agreement::of(&scan).await;
+    // If the member lists differ, replacing a member could do harm, so that advice is removed.
     agreement.correct_advice(&mut rows);
     let findings = &[&agreement.findings[..], findings].concat();
     let (members, replicas) = rows.split_at(members.len());
+    // `servers` fill the main table: the members, or the replicas if only those are named. The rows in
+    // `beside` contribute only their problems and replicas.
     let (mut servers, beside) = match names_member {
         true => (members.to_vec(), replicas),
         // Only replicas are named, and no member responds. The members are not reported as down, because
@@ -142,6 +146,7 @@ fn is_etcd(overview: &OverviewResponse) -> bool {
     overview.cairn_version.is_empty()
 }
 
+/// Formats the lines above the table: the cluster, its leader and its revision.
 fn head(servers: &[ServerRow]) -> String {
     // Only Cairn's members report the numbers of keys and leases.
     let newest = overviews(servers).max_by_key(|one| (!is_etcd(one), one.applied_index));
@@ -169,6 +174,7 @@ fn head(servers: &[ServerRow]) -> String {
     }
     format!(
         "{start}, compacted to {}: {}, {}\n\n",
+        // With kept history, `floor` is the compaction that clients see, and `compact_revision` is older.
         newest.history.as_ref().map_or(newest.compact_revision, |history| history.floor),
         human::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
         human::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
@@ -200,8 +206,8 @@ fn table(servers: &[ServerRow]) -> Table {
 /// short names would be ambiguous. Host names lose their domain first.
 fn shorten_names(servers: &mut [ServerRow], width: usize) {
     // The width that the other columns need in each part.
-    const BESIDE: usize = 65;
-    let max_width = width.max(80) - BESIDE;
+    const OTHER_COLUMNS_WIDTH: usize = 65;
+    let max_width = width.max(80) - OTHER_COLUMNS_WIDTH;
     let short = |ServerRow { name, .. }: &ServerRow| match name.split_once('.') {
         Some((host, _)) if terminal::columns(name) > max_width => {
             human::shortened(host, max_width).into_owned()
@@ -342,7 +348,7 @@ fn restorable(backup: &Backup) -> String {
 
 /// The report on kept history of the member that requests the longest `--keep-history`, since that member
 /// knows why less is kept.
-fn kept(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
+fn kept_history(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
     let reports = overviews(servers).filter_map(|one| Some((one, one.history.as_ref()?)));
     reports
         .max_by_key(|(one, history)| (history.asked_seconds, one.compact_revision, history.oldest_time > 0))
@@ -351,7 +357,7 @@ fn kept(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
 /// Describes how far back the kept history reaches, and why not further. Empty if no history is kept or
 /// requested.
 fn history(servers: &[ServerRow]) -> String {
-    let Some((one, history)) = kept(servers) else { return String::new() };
+    let Some((one, history)) = kept_history(servers) else { return String::new() };
     let reach = match (one.compact_revision, history.oldest_time) {
         (..=0, _) => "complete".to_owned(),
         (revision, 0) => format!("back to revision {revision}"),
@@ -372,6 +378,8 @@ fn history(servers: &[ServerRow]) -> String {
         Some(time @ 1..) => format!(" (times are known only for the last {})", time_since(time)),
         _ => String::new(),
     };
+    // `shortened_by` names the tenant whose old versions are the main reason why less history is kept than
+    // requested.
     let heaviest = one.tenants.iter().find(|tenant| tenant.name == history.shortened_by);
     let heaviest = heaviest.map_or(String::new(), |tenant| {
         format!(
@@ -441,6 +449,7 @@ fn json(rows: &[ServerRow], findings: &[Finding]) -> String {
             for replica in own.replicas.iter_mut().filter(|one| rows.iter().all(|row| row.name != one.name)) {
                 replica.problems = super::problems::filed_under(&replica.name, rows);
             }
+            // `advice` repeats the problems as plain texts.
             own.advice = problems.iter().map(|one| one.text.clone()).collect();
             own.problems = problems;
         }

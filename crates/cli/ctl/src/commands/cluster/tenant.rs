@@ -23,7 +23,7 @@ use crate::connection::cluster::Cluster;
 use crate::connection::link::{failure, is_unknown_rpc};
 
 /// The most tenants that `status` lists.
-const FULLEST: usize = 10;
+const MAX_LISTED_TENANTS: usize = 10;
 
 const SET: &str = r#"Creates a tenant, or changes it. A new one needs --prefix and --quota. Flags that
 are left out keep their values. Prefixes may nest behind a slash or a colon.
@@ -135,6 +135,8 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     let cluster = connect(&mut call).await?;
     let is_json = cluster.output.is_json("tenant set")?;
     let known = cluster.send(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?.tenants;
+    // Validate the request against the existing tenants, and derive the writes from the current role and
+    // user.
     let planned = Change::new(&Tenants::reported(&known), request)?;
     let steps = planned.steps(&user::read(&cluster, &planned).await.map_err(refusal)?)?;
     let changes_access = steps.iter().any(|step| !matches!(step, Step::Save(_)));
@@ -173,6 +175,7 @@ async fn write(
     for (taken, step) in steps.into_iter().enumerate() {
         let written = match step {
             Step::Save(request) => change(cluster, request).await.map(|response| {
+                // A change may be saved in two requests. The result has the state before the first one.
                 let before = saved.take().map_or(response.before, |first| first.before);
                 saved = Some(ChangeTenantResponse { before, ..response });
             }),
@@ -296,6 +299,8 @@ fn refusal(error: Error) -> Failure {
         _ if is_unknown_rpc(&error) => {
             Failure::new(ERROR, "this member does not support tenants: it runs etcd")
         }
+        // A message that is not one of etcd's errors comes from Cairn's checks of tenants, and is shown
+        // without a gRPC code.
         Error::Refused(status) if !client::is_known(status.message()) => {
             Failure::new(ERROR, status.message())
         }
@@ -307,6 +312,7 @@ fn with_login_hint(failure: Failure) -> Failure {
     Failure { message: failure.message.map(|why| why.replace("--user root", "--login root")), ..failure }
 }
 
+/// The tenants, with the counters of all members summed. `own` is the overview of the member in use.
 async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant> {
     if own.tenants.is_empty() {
         return Vec::new();
@@ -367,7 +373,7 @@ fn append(cluster: &Cluster, tenants: &[Tenant]) -> Result<(), Failure> {
 pub(super) fn show_fullest(cluster: &Cluster, overviews: &[&OverviewResponse]) -> Result<(), Failure> {
     let mut tenants = merged(overviews);
     tenants.sort_by_key(|tenant| Reverse(tenant.percent()));
-    let (fullest, rest) = tenants.split_at(tenants.len().min(FULLEST));
+    let (fullest, rest) = tenants.split_at(tenants.len().min(MAX_LISTED_TENANTS));
     append(cluster, fullest)?;
     match rest.len() {
         0 => Ok(()),

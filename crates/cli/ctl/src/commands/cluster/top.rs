@@ -26,14 +26,14 @@ use crate::connection::link::{failure, reason};
 use crate::reading::point_in_time;
 
 /// How often the members are polled.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often members without a connection are tried again.
-const RECONNECT: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The members count most prefixes only after the first request for them. With `--once`, the command then
-/// waits this long for counts.
-const SHORTEST_COUNT: Duration = Duration::from_secs(2);
+/// For most prefixes, a member begins to count only when `top` first requests that prefix. With `--once`, the
+/// command then waits this long, and requests the counts again.
+const MIN_COUNTING_TIME: Duration = Duration::from_secs(2);
 
 /// The number of rows that is requested from each member, which is as many as a member can have.
 const ROWS: u32 = 10_000;
@@ -111,6 +111,7 @@ impl Merged {
         merged
     }
 
+    /// A note that names the servers whose requests are not counted, if there are any.
     fn shortfall(&self) -> Option<String> {
         (!self.missing.is_empty()).then(|| {
             format!(
@@ -227,13 +228,14 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(Table::unsupported_format());
     }
+    // The command queries every server itself, so no server is to collect the others' responses.
     let request = TopRequest { by: by.into(), limit: ROWS, prefix, whole_cluster: false };
     let page = Page { cluster: &cluster, request, head, limit };
     let mut members = cluster.reach_members_and_replicas().await?;
     if call.flags.is_set("once") {
         let mut merged = page.read(&mut members).await?;
-        if !page.request.prefix.is_empty() && merged.seconds < SHORTEST_COUNT.as_secs_f64() {
-            tokio::time::sleep(SHORTEST_COUNT).await;
+        if !page.request.prefix.is_empty() && merged.seconds < MIN_COUNTING_TIME.as_secs_f64() {
+            tokio::time::sleep(MIN_COUNTING_TIME).await;
             merged = page.read(&mut members).await?;
         }
         page.print(&merged, text)?;
@@ -248,6 +250,7 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     // A background job must not read the terminal, because the shell's job control would stop it.
     let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
     let reads_keys = io::stdin().is_terminal() && tty::stdout().is_terminal() && !is_in_background;
+    // Without line buffering and echo, `q` acts at once.
     let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
     tokio::select! {
         failed = page.repeat(members) => failed,
@@ -287,6 +290,7 @@ impl Page<'_> {
         let mut refusal = None;
         for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(crate::base::client::Error::Late)) {
+                // A member that supports the prefix echoes it.
                 Ok(response) if response.prefix != self.request.prefix => {
                     let why = "runs an older release, which cannot count by prefix";
                     refusal = Some(Failure::new(ERROR, format!("{} {why}", member.name)));
@@ -331,11 +335,11 @@ impl Page<'_> {
         if is_redrawn {
             tty::stdout().clear().map_err(write_failure)?;
         }
-        let mut tick = interval(EVERY);
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut reconnecting = pin!(async {
-                tokio::time::sleep(RECONNECT).await;
+                tokio::time::sleep(RECONNECT_INTERVAL).await;
                 self.cluster.reach_members_and_replicas().await
             });
             let reached = loop {

@@ -51,6 +51,8 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         limit: PAGE,
         from: Bytes::new(),
         folders_only: !call.flags.is_set("all"),
+        // Without `--separator`, the member also groups keys that do not use slashes, by prefixes such as
+        // `session:` or `user-`.
         guess_folders: !call.flags.is_given("separator"),
     };
     let cluster = Cluster::connect(&mut call).await?;
@@ -74,6 +76,7 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
         table.rows.push(row(&total, &rest, "(other keys: see --all or --largest)".to_owned()));
     }
     show(&cluster, &table, &all)?;
+    // The second table: the tenants at or below the prefix.
     tenant::show_below(&cluster, &request.prefix).await?;
     if request.folders_only && rest.keys > 0 && rows == 0 {
         eprintln!(

@@ -53,6 +53,7 @@ async fn now(mut call: Call) -> Result<(), Failure> {
             ),
         )
     })?;
+    // `--start-over` allows a backup to a location that lacks this cluster's earlier backups.
     let start_over = call.flags.is_set("start-over");
     let until = call.flags.is_given("command-timeout").then(|| Instant::now() + cluster.timeout);
     let response = tokio::select! {

@@ -93,6 +93,7 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
     let is_dry = call.flags.is_set("dry-run");
     let mut steps = Steps { members, replaced, wait: call.flags.duration("wait") };
     if !is_dry {
+        // An interrupted run may have left a member half switched, which the checks would refuse.
         steps.finish_last().await?;
     }
     if !checks::all(&mut steps.members, &steps.replaced).await? {

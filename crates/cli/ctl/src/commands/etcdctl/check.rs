@@ -156,6 +156,7 @@ fn draw(done: usize, total: usize) {
     }
 }
 
+/// Prints the errors of the writes. Returns true if there were none.
 fn print_errors(stats: &WriteStats) -> Result<bool, Failure> {
     if stats.errors.is_empty() {
         return Ok(true);
@@ -228,6 +229,7 @@ fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failur
         good &= passes;
         line(if passes { &pass } else { &fail })
     };
+    // etcdctl adds 1 too.
     let writes = rate as u64 + 1;
     print_result(
         rate / wanted > 0.9,

@@ -76,6 +76,7 @@ pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
         let client = connect(&settings.at(endpoint)).await?;
         let status = client.call(StatusRequest {}, until).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
+            // The target is given by its ID or by its name.
             let found = member::find(&call, &client, until, target).await?;
             let target_id = found.ok_or_else(|| member::unknown(&call, target))?;
             let response = client.call(MoveLeaderRequest { target_id }, until).await?;

@@ -1,4 +1,7 @@
 //! `lock` and `elect`: the owner of the oldest key below a name holds the lock or is the leader.
+//!
+//! A [`Session`] is a lease that this process renews, and `give_up` revokes it. The *job* is the program that
+//! `lock` runs while it holds the lock.
 
 use std::time::Duration;
 
@@ -28,9 +31,9 @@ use crate::connection::connected::Connected;
 
 /// The TTL of a candidate's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
-/// How long the deletion of the key may continue after a signal. It is not cancelled at once, because the
-/// same signal may have ended the job.
-const AFTER_SIGNAL: Duration = Duration::from_secs(2);
+/// How long the deletion of the key may continue after a signal. The deletion is not cancelled at once: a
+/// Ctrl-C that ends the job also reaches this process, which must still release the lock.
+const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// The pause before a holder watches its key again.
 const WATCH_RETRY: Duration = Duration::from_millis(250);
 /// Why a holder has lost its key.
@@ -209,8 +212,8 @@ impl Candidate {
     }
 }
 
-/// Runs the last requests of a command. It waits for a member to respond, but only for [`AFTER_SIGNAL`] once
-/// a further signal arrives.
+/// Runs the last requests of a command. It waits for a member to respond, but only for [`GRACE_AFTER_SIGNAL`]
+/// once a further signal arrives.
 async fn run_final_requests(
     connected: &Connected,
     requests: impl Future<Output = Result<(), Failure>>,
@@ -218,7 +221,7 @@ async fn run_final_requests(
     let mut signals = Signals::catch()?;
     let interrupted = async {
         signals.recv().await;
-        sleep(AFTER_SIGNAL).await;
+        sleep(GRACE_AFTER_SIGNAL).await;
     };
     tokio::select! {
         result = requests => result,
@@ -268,6 +271,8 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     let candidate = Candidate::enter_or_give_up(client, &name, "", &session, &mut signals).await?;
     let response = candidate.wait_or_withdraw(&connected, &mut signals).await?;
     let revision = response.header.map_or(0, |header| header.revision);
+    // Under the name `cairn`, the command notices that its key was deleted. Under the name `etcdctl` it does
+    // not, like etcd's.
     let notices_loss = is_etcdctl_alias(call.command());
     let Some((program, args)) = run.split_first() else {
         connected.show(&Printable::Get(&response))?;
@@ -387,8 +392,9 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
                 ..WatchCreateRequest::default()
             },
         };
-        let is_led = !leader.kvs.is_empty();
-        if is_led {
+        let has_leader = !leader.kvs.is_empty();
+        if has_leader {
+            // etcdctl prints only the leader's key, without the range's count.
             leader.count = 0;
             leader.more = false;
             connected.show(&Printable::Get(&leader))?;
@@ -397,7 +403,7 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
         'led: loop {
             let notice = watch.next().await.filter(|notice| !notice.canceled).ok_or_else(lost)?;
             for event in notice.events {
-                if !is_led || event.r#type() == EventType::Delete {
+                if !has_leader || event.r#type() == EventType::Delete {
                     break 'led;
                 }
                 let header = Some(notice.header);

@@ -141,6 +141,7 @@ pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
     let revision = call.flags.int("rev");
     let mut all = Vec::new();
+    // The last error, which becomes the command's.
     let mut last = None;
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;

@@ -3,9 +3,9 @@
 //! The job stays in this process's group, so it reads the terminal and gets Ctrl-C and Ctrl-Z as if the shell
 //! had started it. A signal to that group would also hit the rest of a pipeline or script, so the job's
 //! processes are found by their parents instead. On Linux this process adopts the job's orphans, which
-//! therefore stay its descendants. It adopts none if it already had children before the job, because their
-//! orphans would look like the job's. Without adoption, an orphan is found only if it was listed while its
-//! parent was alive.
+//! therefore stay its descendants. If this process already had children before the job, it does not adopt
+//! orphans, because the orphans of those children would look like the job's. Without adoption, an orphan is
+//! found only if it was listed while its parent was alive.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 /// The time that a job has to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(5);
 /// How long SIGKILL is repeated. A process of another user, or one that waits for a disk, can outlast it.
-const KILLING: Duration = Duration::from_secs(2);
+const KILL_TIME: Duration = Duration::from_secs(2);
 /// How often the processes are listed while they exit.
 const POLL: Duration = Duration::from_millis(50);
 /// The most listings that look for processes which were started while the others were being paused.
@@ -80,13 +80,13 @@ impl Job {
         // that is still paused as a suspended job.
         paused.reverse();
         send(&paused, Signal::CONT);
-        let killing = Instant::now() + GRACE;
+        let kill_at = Instant::now() + GRACE;
         loop {
             let left = self.processes();
-            if left.is_empty() || Instant::now() >= killing + KILLING {
+            if left.is_empty() || Instant::now() >= kill_at + KILL_TIME {
                 return left;
             }
-            if Instant::now() >= killing {
+            if Instant::now() >= kill_at {
                 send(&left, Signal::KILL);
             }
             sleep(POLL).await;
@@ -127,6 +127,7 @@ fn descendants(known: &[Pid], preexisting: &[Pid]) -> Vec<Pid> {
         found.extend(rest.extract_if(.., |process| process.parent == parent).map(|process| process.id));
         visited += 1;
     }
+    // The first entry is this process itself.
     found.split_off(1)
 }
 

@@ -54,19 +54,20 @@ pub(crate) const DEL_FLAGS: [Flag; 4] = [
 ];
 
 /// The range end that means "no upper bound".
-const OPEN: Bytes = Bytes::from_static(b"\0");
+const UNBOUNDED_END: Bytes = Bytes::from_static(b"\0");
 
-const BOTH: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
-const TOO_MANY: &str = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
+const PREFIX_AND_FROM_KEY: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
+const TOO_MANY_ARGUMENTS: &str =
+    "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
 /// The range for a key with `--prefix` or `--from-key`.
 fn open_range(key: &str, flags: &Flags) -> (Bytes, Bytes) {
     let key = text::bytes(key);
     match (flags.is_set("prefix"), flags.is_set("from-key")) {
         (false, false) => (key, Bytes::new()),
-        _ if key.is_empty() => (OPEN, OPEN),
+        _ if key.is_empty() => (UNBOUNDED_END, UNBOUNDED_END),
         (true, _) => (key.clone(), prefix_end(&key)),
-        (_, true) => (key, OPEN),
+        (_, true) => (key, UNBOUNDED_END),
     }
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn get_request(args: &[String], flags: &Flags) -> Result<RangeRequest
         return Err(Failure::args(message));
     };
     if flags.is_set("prefix") && flags.is_set("from-key") {
-        return Err(Failure::args(BOTH));
+        return Err(Failure::args(PREFIX_AND_FROM_KEY));
     }
     if flags.is_set("keys-only") && flags.is_set("count-only") {
         let message = "`--keys-only` and `--count-only` cannot be set at the same time, choose one";
@@ -104,7 +105,7 @@ pub(crate) fn get_request(args: &[String], flags: &Flags) -> Result<RangeRequest
     let (key, mut range_end) = open_range(key, flags);
     if let Some(end) = args.get(1) {
         if !range_end.is_empty() {
-            return Err(Failure::args(TOO_MANY));
+            return Err(Failure::args(TOO_MANY_ARGUMENTS));
         }
         range_end = text::bytes(end);
     }
@@ -264,12 +265,12 @@ pub(crate) async fn del_request(args: &[String], flags: &Flags) -> Result<Delete
         }
     };
     if flags.is_set("prefix") && flags.is_set("from-key") {
-        return Err(Failure::args(BOTH));
+        return Err(Failure::args(PREFIX_AND_FROM_KEY));
     }
     let (start, mut range_end) = open_range(key, flags);
     if let Some(end) = end {
         if !range_end.is_empty() {
-            return Err(Failure::args(TOO_MANY));
+            return Err(Failure::args(TOO_MANY_ARGUMENTS));
         }
         range_end = text::bytes(end);
         if !flags.is_set("range") {
@@ -298,6 +299,8 @@ pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
     };
     let revision = int(revision, 10).map_err(|error| Failure::new(ERROR, error.to_string()))?;
     let physical = call.flags.is_set("physical");
+    // Under the name `cairn`, `--physical` also erases the compacted revisions that `--keep-history` would
+    // retain. The setting `reads_kept_history` makes the request apply to them.
     let erases = physical && is_etcdctl_alias(call.command());
     let (settings, _) = call.settings().await?;
     let until = Some(tokio::time::Instant::now() + call.timeout());

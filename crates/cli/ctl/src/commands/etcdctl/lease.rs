@@ -38,6 +38,8 @@ pub(crate) async fn time_to_live(mut call: Call) -> Result<(), Failure> {
     // etcdctl connects before it checks the argument. Here the argument is checked first.
     let usage_error = "lease timetolive command needs lease ID as argument";
     let id = id(&call, usage_error)?;
+    // etcdctl has no timeout for this command and the following ones, so `connect_waiting` waits for a
+    // member.
     let connected = call.connect_waiting().await?;
     let keys = call.flags.is_set("keys");
     let response = connected.send(LeaseTimeToLiveRequest { id, keys }).await;

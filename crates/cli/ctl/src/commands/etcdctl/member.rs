@@ -21,8 +21,8 @@ fn argument(call: &Call) -> Result<String, Failure> {
 }
 
 /// Finds the ID of the member that `word` names. Returns `None` if `word` is neither a number nor a member's
-/// name. etcd's etcdctl accepts only IDs, but the name of a lost machine is easier to know. When run as
-/// `etcdctl`, a number is always an ID.
+/// name. etcd's etcdctl accepts only IDs, but an operator is more likely to know the name of a lost machine.
+/// When run as `etcdctl`, a number is always an ID.
 pub(super) async fn find(
     call: &Call,
     client: &Client,
@@ -159,8 +159,9 @@ pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
     let response = match connected.send(MemberPromoteRequest { id }).await {
-        // The request is sent to the leader directly, because a follower cannot forward a client's
-        // certificate, and not every leader relies on the follower's check of it.
+        // A follower returns `NotLeader` if it cannot forward the promotion: it cannot pass on a client's
+        // certificate, and the leader may not trust the follower's check of that certificate. The request is
+        // then sent to the leader's TLS address directly.
         Err(error) if error.is(api::Error::NotLeader) => {
             let leader = connected.send(StatusRequest {}).await?.leader;
             let members = connected.send(MemberListRequest { linearizable: false }).await?.members;

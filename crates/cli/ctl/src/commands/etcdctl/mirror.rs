@@ -22,10 +22,11 @@ use crate::connection::connected::connect;
 use crate::connection::waiting;
 
 /// The number of keys in a read.
-const BATCH: i64 = 1000;
+const PAGE_KEYS: i64 = 1000;
 /// How often the number of copied keys is printed.
-const REPORT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Copies the keys with `prefix` in the cluster `from` to the prefix `destination` in the cluster `to`.
 struct Mirror {
     from: Client,
     to: Client,
@@ -61,6 +62,7 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
         token: String::new(),
         ..connected.settings.clone()
     };
+    // Wait until the destination responds. Only under the name `cairn` is that wait limited.
     waiting::for_member(&call, &destination_settings).await?;
     let to = connect(&destination_settings).await?;
     let prefix = flags.text("prefix").to_owned();
@@ -85,11 +87,13 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
     };
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(REPORT).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
             // An error in printing the count is ignored, so that it does not stop the mirroring.
             let _ = line(&copied.load(Ordering::Relaxed).to_string());
         }
     });
+    // The revision that the destination is assumed to have. Without a `--rev` above 1, all keys are copied
+    // first.
     let start = match flags.int("rev") - 1 {
         ..=0 => mirror.copy_all().await?,
         before => before,
@@ -119,7 +123,8 @@ impl Mirror {
         let mut revision = 0;
         loop {
             let range_end = range_end.clone();
-            let request = RangeRequest { key, range_end, limit: BATCH, revision, ..RangeRequest::default() };
+            let request =
+                RangeRequest { key, range_end, limit: PAGE_KEYS, revision, ..RangeRequest::default() };
             let response = self.from.call(request, None).await?;
             if revision == 0 {
                 revision = response.header.map_or(0, |header| header.revision);

@@ -1,4 +1,7 @@
 //! `role add`, `delete`, `get`, `list`, `grant-permission` and `revoke-permission`.
+//!
+//! etcdctl has no timeout for these commands, so they use [`Call::connect_waiting`], which waits until a
+//! member responds.
 
 use api::authpb::Permission;
 use api::authpb::permission::Type;
@@ -101,6 +104,7 @@ fn range(args: &[String], flags: &Flags) -> Result<(Bytes, Bytes), Failure> {
     let from_key = flags.is_set("from-key");
     let both = || Failure::args("--from-key and --prefix flags are mutually exclusive");
     let key = text::bytes(&args[0]);
+    // As in etcdctl, an empty key is sent as `\0`, and means all keys with `--prefix` or `--from-key`.
     if key.is_empty() {
         return match (is_prefix, from_key) {
             (true, true) => Err(both()),

@@ -64,6 +64,7 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
     // Secrets.
     let settings = call.settings().await.map(|(settings, _)| Settings { report: |_| {}, ..settings });
     let began = Instant::now();
+    // The current step, and since when the plan has chosen it.
     let mut lasting = (None, began);
     loop {
         let listed = match &settings {
@@ -107,7 +108,8 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
             }
             Step::Wait(_) | Step::Refuse(_) => {}
         }
-        // A refusal must last this long, because a pod that a rollout is replacing returns within that time.
+        // The command fails only once a refusal has lasted for `ready_after` plus `CONFIRMATION`, because a
+        // pod that an earlier rollout is replacing becomes ready again within that time.
         let is_refused = matches!(step, Step::Refuse(_)) && lasted >= set.ready_after + CONFIRMATION;
         if is_refused || began.elapsed() >= LIMIT {
             return Err(Failure::new(ERROR, set.refusal(step, &view, &cause)));

@@ -24,7 +24,7 @@ use crate::base::scratch::Scratch;
 use crate::connection::waiting;
 
 /// The length of the SHA-256 at the end of the stream.
-const DIGEST: usize = 32;
+const DIGEST_BYTES: usize = 32;
 /// The minimum page size of a database. Its length is a multiple of that.
 const PAGE: u64 = 512;
 
@@ -40,7 +40,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("snapshot save expects one argument <filename>"));
     };
     let path = path.clone();
-    let is_limited = call.flags.is_given("command-timeout");
+    let has_timeout = call.flags.is_given("command-timeout");
     let is_cairn = is_etcdctl_alias(call.command());
     let (mut settings, _) = call.settings().await?;
     settings.accepts_differing_data = is_cairn && call.flags.is_set("force");
@@ -54,6 +54,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         output::require_redirection()?;
     }
     let until = tokio::time::Instant::now() + call.timeout();
+    // Wait until the endpoint responds. Only under the name `cairn` is that wait limited.
     waiting::for_member(&call, &settings)
         .await
         .map_err(|failure| Failure { code: INTERRUPTED, ..failure })?;
@@ -73,7 +74,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
             .map_err(|error| format!("cannot write to {}: {}", dir.display(), error.kind()))?;
         save_file(&client, endpoint, &path, scratch.path().join("part").display().to_string()).await
     };
-    let saved = match is_limited {
+    let saved = match has_timeout {
         true => tokio::time::timeout_at(until, saving).await.unwrap_or(Err(Error::Late.to_string())),
         false => saving.await,
     };
@@ -116,21 +117,23 @@ async fn download(client: &Client, endpoint: &str, file: &mut dyn Write) -> Resu
     let mut version = String::new();
     let mut digest = Digest::default();
     let mut tail = Vec::new();
-    let mut progress = Progress { drawn: None };
+    let mut progress = Progress { drawn_at: None };
     while let Some(piece) = next(&mut pieces).await? {
         file.write_all(&piece.blob).map_err(|error| failed(&error))?;
         size += piece.blob.len() as u64;
         tail.extend_from_slice(&piece.blob);
-        let whole = tail.len().saturating_sub(DIGEST);
-        digest.update(&tail[..whole]);
-        tail.drain(..whole);
+        // The last `DIGEST_BYTES` bytes are held back, since they may be the checksum itself.
+        let hashable_bytes = tail.len().saturating_sub(DIGEST_BYTES);
+        digest.update(&tail[..hashable_bytes]);
+        tail.drain(..hashable_bytes);
         if !piece.version.is_empty() {
             version = piece.version;
         }
         progress.draw(size, size + piece.remaining_bytes);
     }
     drop(progress);
-    if size % PAGE != DIGEST as u64 {
+    // A complete snapshot consists of whole pages, followed by the checksum.
+    if size % PAGE != DIGEST_BYTES as u64 {
         return Err(format!("sha256 checksum not found [bytes: {size}]"));
     }
     if digest.finish()[..] != tail[..] {
@@ -160,14 +163,15 @@ async fn next(pieces: &mut Responses<SnapshotResponse>) -> Result<Option<Snapsho
 
 /// The progress on a terminal.
 struct Progress {
-    drawn: Option<Instant>,
+    drawn_at: Option<Instant>,
 }
 
 impl Progress {
     fn draw(&mut self, done: u64, total: u64) {
-        let is_due = self.drawn.is_none_or(|drawn| drawn.elapsed() > Duration::from_millis(100));
-        if is_due && is_terminal() {
-            self.drawn = Some(Instant::now());
+        let is_redraw_due =
+            self.drawn_at.is_none_or(|drawn_at| drawn_at.elapsed() > Duration::from_millis(100));
+        if is_redraw_due && is_terminal() {
+            self.drawn_at = Some(Instant::now());
             tty::stderr().progress(&format!("{} of {}", human_size(done), human_size(total)));
         }
     }
@@ -175,7 +179,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.drawn.is_some() {
+        if self.drawn_at.is_some() {
             tty::stderr().progress("");
         }
     }

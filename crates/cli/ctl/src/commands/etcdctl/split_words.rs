@@ -1,5 +1,8 @@
-//! Splits lines of interactive commands into words, exactly as etcdctl does: any other rule changes keys and
-//! values.
+//! Splits lines of interactive commands into words, exactly as etcdctl does: with any other rule, existing
+//! scripts would write different keys and values.
+//!
+//! Lines can have bytes that are not UTF-8. `text::of` encodes arbitrary bytes in a `String` without loss,
+//! and `text::bytes` decodes them.
 
 use go_compat::{text, unquote};
 

@@ -49,8 +49,8 @@ struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
 impl Lines {
     /// Reads the next line of a list, or returns `None` at the empty line that ends the list. If the line has
-    /// not arrived yet, another thread waits for it, so that the client meanwhile notices a member that
-    /// stops.
+    /// not arrived yet, another thread waits for it, so that the runtime keeps serving the connections
+    /// meanwhile, and notices if a member stops.
     async fn next(&self) -> Result<Option<String>, Failure> {
         let has_arrived = self.0.lock().unwrap_or_else(PoisonError::into_inner).buffer().contains(&b'\n');
         let input = Arc::clone(&self.0);
@@ -63,6 +63,7 @@ impl Lines {
         if line.pop() != Some(b'\n') {
             return Err(Failure::new(INVALID_INPUT, "EOF"));
         }
+        // `text::of` keeps bytes that are not UTF-8, in an escaped form.
         let line = text::of(&line).trim().to_owned();
         Ok((!line.is_empty()).then_some(line))
     }
@@ -73,6 +74,7 @@ impl Lines {
 fn compare(line: &str) -> Result<Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
+    // The error has the parts that were scanned so far, as in etcdctl.
     let got = |key: &[u8], sign: &str| format!("{}; got {target}({}) {sign} \"\"", malformed(), quote(key));
     let (key, rest) = scan_quoted(rest.trim_start()).ok_or_else(|| got(b"", ""))?;
     let rest = rest.strip_prefix(')').filter(|rest| rest.starts_with(char::is_whitespace));

@@ -1,4 +1,7 @@
 //! `user add`, `delete`, `get`, `list`, `passwd`, `grant-role` and `revoke-role`.
+//!
+//! etcdctl has no timeout for these commands, so they use [`Call::connect_waiting`], which waits until a
+//! member responds.
 
 use api::authpb::UserAddOptions;
 use api::etcdserverpb::{
@@ -17,6 +20,7 @@ fn name(call: &Call, usage_error: &str) -> Result<String, Failure> {
     Ok(name.clone())
 }
 
+/// Prompts twice for a password, or with `--interactive=false` reads it from standard input.
 fn new_password(call: &Call, user: &str) -> Result<String, Failure> {
     if call.flags.is_set("interactive") { password::prompt_new(user) } else { Ok(password::read()) }
 }

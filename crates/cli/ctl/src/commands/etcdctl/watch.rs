@@ -51,6 +51,7 @@ pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
     let (keys, run) = arguments(&call.args, &call.line, &env_range).map_err(Failure::args)?;
     let connected = call.connect().await?;
     let create = create(&keys, &call.flags).map_err(Failure::args)?;
+    // `true` requires a leader, so that the watch fails at a member that is cut off.
     let watch = Watch::new(&connected.client, create, true);
     follow(watch, connected.output, &run, None).await?;
     Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))

@@ -21,6 +21,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     };
     let prefix = go_compat::text::bytes(prefix);
     let cluster = Cluster::connect(&mut call).await?;
+    // The output is always JSON. This call only refuses formats such as `table`.
     cluster.output.is_json("export")?;
     cluster.require_current()?;
     let mut pages = Pages::new(&cluster, &prefix);
@@ -38,6 +39,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
             Ok(None) => break,
             Err(error) => return Err(pages.failure(error).await),
         };
+        // All further pages are read at the revision of the first.
         if pages.request.revision == 0 {
             pages.request.revision = page.header.unwrap_or_default().revision;
         }
@@ -63,6 +65,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints one key as a JSON object.
 pub(super) fn entry(pair: &KeyValue, out: &mut Printer) {
     field("key", &pair.key, out.text("{"));
     field("value", &pair.value, out.text(", "));

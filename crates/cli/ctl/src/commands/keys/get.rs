@@ -57,5 +57,6 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         }
     }
     kv::show_get(&call, &connected, &response)?;
+    // Fails, after the output, if the member's data may be stale or corrupt.
     cluster.finish()
 }

@@ -127,10 +127,12 @@ struct Import<'a> {
     expiring: usize,
     /// The tenants, each with the bytes that the writes add to it.
     tenants: Vec<(Tenant, i64)>,
+    /// The tenants' write rates, which pace the import.
     rates: Rates,
 }
 
 impl<'a> Import<'a> {
+    /// The sender of the requests that only read or check.
     fn probe(&self) -> Probe<'a> {
         let Import { cluster, source, may_read_all, .. } = *self;
         Probe { cluster, source, batch: write::batch(&self.call.flags), may_read_all }
@@ -171,6 +173,7 @@ impl<'a> Import<'a> {
         }
     }
 
+    /// Adds the decision for an entry of the file. `now` is the key's state in the cluster.
     fn decide(&mut self, entry: &Entry, now: Option<Found>) -> Result<(), Failure> {
         let flags = &self.call.flags;
         let lease = now.map_or(0, |now| now.lease);
@@ -180,6 +183,8 @@ impl<'a> Import<'a> {
         let loses_lease = has_extra_lease && flags.is_set("without-lease");
         let gets_lease = lacks_lease && flags.is_given("ttl");
         let is_same = now.is_some_and(|now| now.has_same_value) && !loses_lease && !gets_lease;
+        // The actions are shared with `undo`. Here `Spared` skips Kubernetes' compaction counter, and
+        // `Expired` skips a key that had a lease in the file, if no flag decides what it gets instead.
         let action = match now {
             _ if is_same && !has_extra_lease => Action::AlreadyDone,
             _ if is_compaction_counter(&entry.key) => Action::Spared,
@@ -212,6 +217,7 @@ impl<'a> Import<'a> {
         {
             *added += growth;
         }
+        // The key occurs three times in its transaction: in the comparison, the write and the read.
         let request_size = |entry: &Entry| 3 * entry.key.len() + entry.value.len();
         if self.largest.as_ref().is_none_or(|(largest, _)| request_size(largest) < request_size(entry)) {
             self.largest = Some((entry.clone(), decision));
@@ -294,8 +300,10 @@ impl<'a> Import<'a> {
             None => 0,
         };
         let unchanged = report::count(&self.decisions, Action::AlreadyDone);
+        // Collects what is written, for the command that undoes the import.
         let mut reverse = Reverse::default();
         let stop = self.write(granted, &mut reverse).await?;
+        // The writing has caught SIGINT and SIGTERM. From here on they terminate the process again.
         crate::base::default_signals::restore();
         self.list(|action| self.is_json || !action.writes())?;
         consent::print_text(self.is_json, &report::summary(&self.decisions, true))?;
@@ -344,6 +352,7 @@ impl Plan for Import<'_> {
     /// writers.
     async fn check(&self) -> Result<(), Failure> {
         for (tenant, growth) in self.tenants.iter().filter(|(_, growth)| *growth > 0) {
+            // The quota check takes steps, so one step stands for all writes to the tenant.
             let sum = Step { growth: *growth, ..Step::new(tenant.prefix.clone(), Action::PutBack, None, 0) };
             quota::check(std::slice::from_ref(tenant), &[sum])?;
         }
@@ -364,6 +373,7 @@ impl Plan for Import<'_> {
     fn command(&self) -> String {
         let given = &self.call.flags;
         let path = &self.call.args[0];
+        // A path that begins with a dash would be parsed as a flag.
         let folder = if path.len() > 1 && path.starts_with('-') { "./" } else { "" };
         let mut line = format!("cairn import {folder}{}", shell::word(&text::bytes(path)));
         for flag in self.call.command().flags.iter().filter(|flag| !["yes", "dry-run"].contains(&flag.name)) {

@@ -1,9 +1,9 @@
 //! `ls`: one level of folders and keys.
 //!
-//! If a page ends inside a folder, the next page begins after that folder. Pages grow as for any list, so one
-//! request covers many small folders. Once a page of the full size lies within one folder, the pages start
-//! small again, so that little of a large folder is read. `-l` shows no value inside a folder, so values are
-//! requested only while the pages have keys outside of folders.
+//! If a page ends inside a folder, the next page begins after that folder. Each page has up to twice the keys
+//! of the last, so one request covers many small folders. Once a page of the full size lies within one
+//! folder, the pages start small again, so that little of a large folder is read. `-l` shows no value inside
+//! a folder, so values are requested only while the pages have keys outside of folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,6 +100,8 @@ fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool
     });
     let had_values = !pages.request.keys_only;
     pages.request.keys_only = !is_long || first_key.is_none();
+    // `-l` needs the value of a key in a page that was read without values, so the listing continues from
+    // that key.
     if let Some((at, key)) = first_key.filter(|_| is_long && !had_values) {
         entries.truncate(at);
         return pages.restart_at(key);
@@ -108,6 +110,8 @@ fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool
         pages.skip(folder);
     }
     if !pages.request.keys_only {
+        // Values are large, so the next page is limited to a multiple of the entries that this page has
+        // yielded.
         pages.limit_to(entries.len());
     } else if let [Entry::Folder(_)] = entries[..] {
         pages.shrink_if_grown();

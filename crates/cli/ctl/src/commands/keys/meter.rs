@@ -9,6 +9,7 @@ const STEP: usize = 2_000;
 /// is dropped.
 pub(super) struct Meter {
     phase: &'static str,
+    /// The number of keys at the last update.
     shown: usize,
 }
 

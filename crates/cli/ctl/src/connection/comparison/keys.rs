@@ -1,8 +1,9 @@
 //! Compares the keys of members by their hashes at one revision.
 //!
 //! Two hashes are comparable if both members have compacted to the same revision, and a key exists at the
-//! hashed revision. Without any key, etcd also hashes the rows that a running compaction has yet to delete. A
-//! difference is reported only when a second comparison finds one too.
+//! hashed revision. The second condition is needed because etcd's hash of a store without keys includes the
+//! old versions that a running compaction has yet to delete. A difference is reported only when a second
+//! comparison finds one too.
 
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ struct Hash<'a> {
 /// Why a member gave no hash.
 struct NoHash {
     why: String,
+    /// Whether the user lacks the permission, so that a retry cannot help.
     is_denied: bool,
 }
 
@@ -74,16 +76,16 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
             link.send(StatusRequest {}).await.map_err(|error| no_hash(name, error))
         }))
     };
-    let goal = statuses().await?.iter().map(|status| status.raft_index).max().unwrap_or(0);
+    let goal_index = statuses().await?.iter().map(|status| status.raft_index).max().unwrap_or(0);
     let mut behind = None;
     for (name, link) in members {
-        if let Err(why) = catch_up(link, goal, max_wait).await {
+        if let Err(why) = catch_up(link, goal_index, max_wait).await {
             behind = Some(format!("cannot compare the latest writes of {name}: {why}"));
             break;
         }
     }
-    // All members have the lowest revision. Unless a member is behind, that revision includes every write
-    // that was committed before this comparison.
+    // The hashes are taken at the lowest of the members' revisions, which all of them have. Unless a member
+    // is behind, that revision includes every write that was committed before this comparison.
     let revision = statuses().await?.iter().map(|status| status.header.unwrap_or_default().revision).min();
     let revision = revision.unwrap_or(0);
     let hashes = try_join_all(members.iter().map(|(member, link)| async move {
@@ -101,8 +103,8 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
                 .to_owned(),
         ));
     }
-    // Different hashes are reported even if a member is behind, because the others may refuse that member
-    // precisely for its different data.
+    // Different hashes are reported even if a member is behind, because its different data may be the cause:
+    // the other members disconnect a corrupt member.
     Ok(behind.filter(|_| !matches!(keys, Keys::Different(_))).map_or(keys, Keys::NotCompared))
 }
 

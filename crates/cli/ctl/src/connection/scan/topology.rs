@@ -27,6 +27,7 @@ pub(super) enum Found {
     Process(Box<Process>),
     /// A process that does not serve yet, with its reason.
     Waiting(String),
+    /// No member or replica responds, for this reason.
     Nothing(String),
 }
 
@@ -48,6 +49,7 @@ pub(super) struct Process {
 /// What a scan has learned about one member or replica.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ServerRow {
+    /// The server's entry in the member list.
     pub(crate) listed: Member,
     pub(crate) name: String,
     /// The address at which the server has responded, or should have.
@@ -72,6 +74,7 @@ pub(crate) enum Kind {
     StaleReplica,
     /// A process is not a member any longer.
     Former,
+    /// A process runs, but does not serve clients yet.
     Waiting,
     /// Nothing responds at a named endpoint, which no missing member advertises.
     Unresponsive,
@@ -130,6 +133,7 @@ impl Process {
         self.status.header.unwrap_or_default().cluster_id
     }
 
+    /// Whether the process has returned an overview, and that overview passes `test`.
     fn reports(&self, test: impl FnOnce(&OverviewResponse) -> bool) -> bool {
         self.overview.as_ref().is_ok_and(test)
     }
@@ -142,6 +146,7 @@ impl Process {
         self.reports(|own| own.fence.is_some())
     }
 
+    /// Whether this is a replica that reports itself as not replicating, and that no quorum has confirmed.
     fn is_stale_replica(&self) -> bool {
         let is_stale =
             self.reports(|own| own.replicas.iter().any(|one| one.id == self.id() && !one.is_current));
@@ -197,15 +202,19 @@ impl Process {
         if !is_current || !anchor.has_quorum || self.members.is_empty() {
             return false;
         }
-        // This may still be one cluster whose member lists differ. This member's list then lacks the anchor,
-        // or has a learner that never started at the anchor's peer URLs.
+        // A list that lacks the anchor may be a damaged list of the same cluster. That is assumed if both
+        // members have the same leader in the same term, or if the list has, instead of the anchor, an
+        // unstarted learner with the anchor's peer URLs.
         let peer_urls = anchor.listed(anchor.id()).map(|member| &member.peer_ur_ls);
-        let has_its_place =
+        let has_anchors_urls =
             |one: &Member| one.is_learner && one.name.is_empty() && Some(&one.peer_ur_ls) == peer_urls;
         let shares_leader = leaders[0] == leaders[1] && self.status.raft_term == anchor.status.raft_term;
-        if self.listed(anchor.id()).is_none() && (shares_leader || self.members.iter().any(has_its_place)) {
+        if self.listed(anchor.id()).is_none() && (shares_leader || self.members.iter().any(has_anchors_urls))
+        {
             return false;
         }
+        // Up-to-date lists of one cluster have the same client URLs for the anchor, once it has published
+        // any.
         let urls = [self, anchor].map(|one| one.listed(anchor.id()).map(|member| &member.client_ur_ls));
         urls[0] != urls[1] && urls.iter().flatten().all(|urls| !urls.is_empty())
     }
@@ -227,7 +236,8 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
         let is_informed = (!one.members.is_empty(), one.has_quorum, !one.is_fenced());
         let votes = (!one.is_replica(), !one.status.is_learner);
         let progress = if one.has_quorum { 0 } else { one.status.raft_applied_index };
-        let is_able = one.reports(|own| !own.cairn_version.is_empty() && !own.is_damaged);
+        // Cairn reports more than etcd, and a damaged member is less reliable.
+        let is_undamaged_cairn = one.reports(|own| !own.cairn_version.is_empty() && !own.is_damaged);
         (
             is_informed,
             votes,
@@ -235,7 +245,7 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
             // If member lists differ, the wrong list has a nameless learner that never started instead of a
             // member, so more names are better.
             (one.members.iter().filter(|member| !member.name.is_empty()).count(), one.members.len()),
-            is_able,
+            is_undamaged_cairn,
             Reverse((one.cluster_id(), one.id(), address)),
         )
     });
@@ -270,6 +280,7 @@ impl Topology {
                     if visit.is_named {
                         topology.add_named((&visit.address, process), relation, (address, anchor));
                     }
+                    // This reason is used only for an absent member that advertises this address.
                     leads_elsewhere(&visit.address, relation)
                 }
             };
@@ -354,28 +365,29 @@ impl Topology {
             Found::Waiting(why) => (Kind::Waiting, why.clone()),
             Found::Nothing(why) => (Kind::Unresponsive, why.clone()),
         };
-        let is_there = |row: &ServerRow| row.endpoint.rsplit("://").next() == address.rsplit("://").next();
-        if !self.members.iter().any(|row| row.absence.is_some() && is_there(row)) {
+        let has_address = |row: &ServerRow| row.endpoint.rsplit("://").next() == address.rsplit("://").next();
+        if !self.members.iter().any(|row| row.absence.is_some() && has_address(row)) {
             self.findings.push(Finding { kind, name: address.clone(), endpoint: address.clone(), text });
         }
     }
 
+    /// Whether any member has a peer connection to the member of `row`.
     fn is_reached(&self, row: &ServerRow) -> bool {
         self.members.iter().any(|other| row.seen_by(&other.overview).is_some_and(|peer| peer.is_connected))
     }
 
     /// Finds the members that run, but have another secret or cannot be reached by the anchor.
     fn add_peer_findings(&mut self, anchor: &Process, reports: &[MemberReport]) {
-        let witnesses = |row: &ServerRow| -> Vec<&ServerRow> {
-            let objects =
+        let accusers_of = |row: &ServerRow| -> Vec<&ServerRow> {
+            let accuses =
                 |other: &&ServerRow| row.seen_by(&other.overview).is_some_and(|peer| peer.lacks_secret);
-            self.members.iter().filter(objects).collect()
+            self.members.iter().filter(accuses).collect()
         };
         for row in &self.members {
-            let against = witnesses(row);
+            let against = accusers_of(row);
             // A member with a wrong secret reports that all others lack its secret. So a member is blamed
-            // only if no fewer members report it than report one of its accusers.
-            if against.iter().any(|other| witnesses(other).len() <= against.len()) {
+            // only if it has at least as many accusers as one of its accusers has.
+            if against.iter().any(|other| accusers_of(other).len() <= against.len()) {
                 let names: Vec<&str> = against.iter().map(|other| other.name.as_str()).collect();
                 let is_admitted = against
                     .iter()
@@ -415,6 +427,7 @@ impl ServerRow {
         Finding { kind, name: self.name.clone(), endpoint: self.endpoint.clone(), text }
     }
 
+    /// The entry for this server among the peers in another server's overview.
     pub(crate) fn seen_by<'a>(&self, other: &'a Result<OverviewResponse, String>) -> Option<&'a Peer> {
         other.as_ref().ok()?.peers.iter().find(|peer| peer.id == self.listed.id)
     }
@@ -452,6 +465,8 @@ fn absent(
     report: Option<&MemberReport>,
 ) -> ServerRow {
     let tried = listed.client_ur_ls.iter().filter_map(|url| tried_addresses.get(url.as_str()));
+    // Prefer an address that few members advertise, then one at which no other process responds, then one
+    // with a starting server.
     let likeliest = tried.min_by_key(|(visit, _)| {
         let owners = all.iter().filter(|member| member.client_ur_ls.contains(&visit.address)).count();
         (owners, visit.process().is_some(), !matches!(visit.found, Found::Waiting(_)))

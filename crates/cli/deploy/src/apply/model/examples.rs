@@ -28,6 +28,7 @@ impl Case {
         self.wanted().variables.insert(format!("ETCD_{name}"), value.to_owned());
     }
 
+    /// Changes a setting on `m1` itself, as an operator would by hand.
     fn edit(&mut self, name: &str, value: &str) -> &mut Case {
         let machine = self.machine("m1");
         machine.config.variables.insert(format!("ETCD_{name}"), value.to_owned());
@@ -65,6 +66,7 @@ impl Case {
         self
     }
 
+    /// Makes the machine `resolver` unable to resolve `name`.
     fn forget(&mut self, resolver: &str, name: &str) {
         self.machine(resolver).preflight.unresolved.insert(name.to_owned());
     }
@@ -81,6 +83,7 @@ impl Case {
         wanted.iter().for_each(|(name, value)| self.set(name, value));
     }
 
+    /// Installs a backup key on `m1`, and gives the folder the files `wanted`, as names with digests.
     fn keys(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_KEY_FILE", "/etc/cairn/key")
             .machine("m1")
@@ -96,6 +99,7 @@ impl Case {
     }
 }
 
+/// The expected beginning of the plan or refusal, and the change that leads to it.
 type Example = (&'static str, fn(&mut Case));
 
 fn check(mut model: Model, examples: &[Example]) {

@@ -25,7 +25,9 @@ pub(super) struct Node {
     pub is_unfit: bool,
     /// The CAs that the process has had, whose connections may still be open.
     pub trusted: BTreeSet<String>,
+    /// The configuration before the last step, which `put_back` restores.
     earlier: Config,
+    /// The simulated time at which the process has finished starting.
     serves_at: u64,
 }
 
@@ -52,11 +54,15 @@ pub(super) struct Model {
     /// Two machines that cannot reach each other.
     pub cut: Hosts,
     pub operator: Operator,
+    /// The machines to which this run has an SSH session, and whose lock it holds.
     pub sessions: Hosts,
     /// The fault to inject: the value of `events` at which it happens, its kind, and its host.
     pub fault: Option<(usize, Fault, String)>,
+    /// How many events this run has had. An event is a request to the model, before which a fault can be
+    /// injected.
     pub events: usize,
     pub has_lost_lock: bool,
+    /// The `EarlyFailure` or `LateFailure` that the next step will have.
     pub failure: Option<Fault>,
     /// Whether a step of this run has failed.
     pub has_failed: bool,
@@ -79,6 +85,7 @@ impl Model {
         let id = self.now;
         let node = self.node(host);
         let Machine { config, binary, process, .. } = &mut node.machine;
+        // Tests simulate a broken setting or binary with the values `exits` and `hangs`.
         let exits =
             value(&config.variables, "ETCD_LOG_LEVEL") == "exits" || binary.as_deref() == Some("exits");
         *process = (!exits).then(|| Process {

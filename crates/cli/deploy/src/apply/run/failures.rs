@@ -8,15 +8,17 @@ use super::{World, verify, why_not_approved};
 use crate::apply::facts::{Facts, Goal, listed};
 use crate::apply::plan::{Action, Plan, Step, client_list, plan};
 
-/// Performs a step that withdraws access. If a machine fails, or if only the revocation list for clients
-/// could be installed, this performs all remaining steps of that kind, and then fails.
+/// Performs a step that withdraws access. If a machine fails, this performs all remaining steps that withdraw
+/// access, and then returns an error. `Action::ClientList` always ends that way, because it is planned only
+/// when the rest of the change is impossible. `before` has the facts from before the step, and
+/// `performed_steps` has the steps that this run has performed.
 pub(super) fn withdraw(
     world: &mut dyn World,
     goal: &Goal,
     step: &Step,
     before: &Facts,
     approved: &Plan,
-    taken: &[Step],
+    performed_steps: &[Step],
     timeout: Duration,
 ) -> Result<(), String> {
     let mut failures = Failures::default();
@@ -25,7 +27,7 @@ pub(super) fn withdraw(
     {
         return Ok(());
     }
-    Err(failures.finish_withdrawals(world, goal, approved, taken.to_vec(), timeout))
+    Err(failures.finish_withdrawals(world, goal, approved, performed_steps.to_vec(), timeout))
 }
 
 /// What has gone wrong in the steps that withdraw access.
@@ -57,9 +59,11 @@ impl Failures {
         world: &mut dyn World,
         goal: &Goal,
         approved: &Plan,
-        mut taken: Vec<Step>,
+        mut performed_steps: Vec<Step>,
         timeout: Duration,
     ) -> String {
+        // The loop yields the last lines of the message: what remains undone, and where revoked certificates
+        // still work.
         let ending = loop {
             let mut facts = match world.observe() {
                 Ok(facts) => facts,
@@ -71,19 +75,21 @@ impl Failures {
                 Ok(plan) => (plan.steps.into_iter().next(), plan.left_out),
                 Err(why) => (None, [(String::new(), why)].into()),
             };
+            // The candidates are the plan's next step, and the installation of the revocation list for
+            // clients.
             let mut steps = next
                 .into_iter()
                 .filter(|_| self.verification_error.is_none())
                 .chain(client_list(goal, &facts));
-            let Some(step) = steps
-                .find(|step| step.action.withdraws() && why_not_approved(step, &taken, approved).is_none())
-            else {
+            let Some(step) = steps.find(|step| {
+                step.action.withdraws() && why_not_approved(step, &performed_steps, approved).is_none()
+            }) else {
                 let others = left_out.into_iter().filter(|(host, _)| !self.hosts.contains_key(host));
                 break others.map(|(_, why)| why).chain(exposed).collect();
             };
-            world.report(&format!("[{0}/{0}] {1}", taken.len() + 1, step.text));
+            world.report(&format!("[{0}/{0}] {1}", performed_steps.len() + 1, step.text));
             self.perform_step(world, &step, &facts, timeout);
-            taken.push(step);
+            performed_steps.push(step);
         };
         let ending = ending.join("\n");
         let failures =
@@ -96,6 +102,7 @@ impl Failures {
 /// Returns sentences that name the machines that still accept revoked certificates, or may do so.
 fn exposed(goal: &Goal, facts: &Facts) -> Vec<String> {
     let in_use = goal.reached(facts).filter(|(.., machine)| machine.is_in_use());
+    // Index 1 selects the revocation list for peers.
     let for_peers =
         in_use.filter(|(_, config, machine)| config.new_revocations(&machine.config, 1).next().is_some());
     let places = [

@@ -80,6 +80,7 @@ pub(crate) fn choose(
     let below = |base: &Path| dirs.map(|path| base.join(path));
     let is_absolute = dirs.data.is_absolute();
     let own = below(&if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() });
+    // An absolute data directory that has a member, even one that is being replaced, needs no choice.
     if is_absolute && system.contents(&own).presence() >= Presence::BeingReplaced {
         return Ok(own);
     }
@@ -88,6 +89,7 @@ pub(crate) fn choose(
     places.retain(|place| place.data != own.data);
     places.insert(if is_absolute { 0 } else { places.len() }, own.clone());
     let on_volumes = places.iter().filter(|place| mounts.is_on_volume(&place.data) == Some(true));
+    // The positions of the places that have the strongest evidence of a member.
     match occupied(&places, system)[..] {
         [first, second, ..] => Err(format!(
             "there is data in both {} and {}; choose one with --data-dir and its absolute path",

@@ -21,6 +21,7 @@ use libyaml_safer::{EventData, Parser, ScalarStyle, SequenceStyle};
 /// The maximum depth of a file. A configuration has four levels.
 const MAX_DEPTH: usize = 64;
 
+/// The prefix of YAML's standard tags, which `!!` abbreviates.
 const TAG: &str = "tag:yaml.org,2002:";
 
 /// Replaces a `!` that would make the parser panic: see [`hide_tags_before_commas`]. Unicode reserves this
@@ -58,6 +59,7 @@ pub(super) struct Entry {
     pub value: Rc<Node>,
     /// The earlier line on which the same key had another value, if there is one.
     pub replaced: Option<u64>,
+    /// Whether a merge key has inserted this entry.
     is_merged: bool,
 }
 
@@ -117,6 +119,7 @@ impl<'a> Documents<'a> {
         self.node(line, event, 0).map(Some)
     }
 
+    /// The parser's next event, with its line.
     fn event(&mut self) -> Result<(u64, EventData), Fault> {
         match self.parser.parse() {
             Ok(mut event) => {
@@ -151,6 +154,7 @@ impl<'a> Documents<'a> {
         }
     }
 
+    /// Builds the node that begins with `event`.
     fn node(&mut self, line: u64, event: EventData, depth: usize) -> Result<Rc<Node>, Fault> {
         if depth > MAX_DEPTH {
             return Err((line, format!("nested more than {MAX_DEPTH} levels deep")));

@@ -30,6 +30,7 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
             let nanos = word(node).and_then(duration).ok_or_else(|| wrong(flag, node))?;
             Some(Value::Nanos(nanos))
         }
+        // `host-whitelist` is read as text with commas below, as in etcd.
         Kind::Set | Kind::List if flag.name != "host-whitelist" => {
             Some(Value::Words(words(node).ok_or_else(|| wrong(flag, node))?))
         }
@@ -95,6 +96,7 @@ pub(super) fn switch(node: &Node) -> Option<bool> {
     word(node).and_then(boolean)
 }
 
+/// The trimmed text of a scalar.
 fn word(node: &Node) -> Option<&str> {
     match &node.data {
         Data::Scalar(word) => Some(word.trim()),
@@ -195,6 +197,7 @@ fn text(flag: &Flag, node: &Node) -> Option<String> {
     }
 }
 
+/// Converts a node to JSON. Scalars become numbers or booleans where they can.
 fn json(node: &Node) -> Option<serde_json::Value> {
     Some(match &node.data {
         Data::Null => serde_json::Value::Null,

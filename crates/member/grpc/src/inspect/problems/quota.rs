@@ -20,7 +20,9 @@ const ROW_OVERHEAD: u64 = 64;
 pub(super) fn reached(member: &Member, who: &str) -> Problem {
     let problem =
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
+    // `ROOM` is the percentage of the quota below which a member clears its alarm.
     let has_room = member.quota() == 0 || percent(member.backend().size_in_use(), member.quota()) < ROOM;
+    // `cairn dev` simulates a full database, so no specific step applies.
     if member.counts_as_full() {
         problem
     } else if has_room {
@@ -72,13 +74,15 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     let cluster = member.cluster();
     let revision = store.current_revision();
     let compacted = store.compact_revision();
-    // While space is short, the real compaction follows the highest floor, whatever the other floors and
-    // --keep-history ask for.
+    // While space is short, the store is compacted up to the highest floor of any client, regardless of the
+    // other floors and of --keep-history. If that floor is at the current revision, such a compaction is
+    // about to run.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
     let sizes = store.sizes(&KeyRange::all());
     // Removed rows leave the index at once, but the size in use falls only with the next flush.
     let rows = sizes.version_bytes + sizes.versions * ROW_OVERHEAD;
     let awaits_flush = member.backend().buffered_bytes() > 0 && rows < member.backend().size_in_use() / 2;
+    // `is_due` is true while the last compaction still has rows to remove.
     if follows_floor || member.compaction().is_due(compacted) || compacted == revision && awaits_flush {
         return problem
             .instead("A compaction is freeing space. Check again in a moment.")
@@ -91,6 +95,7 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     if compacted < revision && compaction_suffices {
         let old = binary_size(sizes.old_bytes());
         let command = format!("cairn compact {revision}");
+        // With tenants or kept history, a client's compaction only raises its floor.
         let effect = match cluster.tenancy.defers_compaction() {
             true => format!(
                 "frees up to {old} of old versions, including as much kept history and tenant history as needed"

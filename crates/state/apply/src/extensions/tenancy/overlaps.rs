@@ -3,6 +3,8 @@
 //!
 //! A request that would create an overlap is refused before it is proposed. Applying an entry does not check
 //! for overlaps, so stored tenants may have them.
+//!
+//! In messages, `word` formats a prefix as one argument for a shell.
 
 use api::cairnpb::ChangeTenantRequest;
 use tty::shell::word;
@@ -60,7 +62,8 @@ impl std::fmt::Display for Overlap<'_> {
 }
 
 impl Tenants {
-    /// Converts the tenants in a member's API response, which has no [`Tenant::ceiling`].
+    /// Converts the tenants in a member's API response. That response lacks the hard size limit,
+    /// [`Tenant::ceiling`], which is set to 0.
     pub fn reported(tenants: &[api::cairnpb::Tenant]) -> Tenants {
         let stored = |tenant: &api::cairnpb::Tenant| Tenant {
             name: tenant.name.clone(),
@@ -84,6 +87,8 @@ impl Tenants {
     /// All overlaps, in the order of the exposed prefixes.
     pub fn overlaps(&self) -> impl Iterator<Item = Overlap<'_>> {
         let nested = self.iter().flat_map(move |inner| {
+            // `containing` yields the positions of all tenants whose prefix covers this one, including
+            // itself.
             self.containing(&inner.prefix).map(move |at| Overlap { outer: &self[at], inner })
         });
         nested.filter(|Overlap { outer, inner }| {
@@ -99,6 +104,8 @@ impl Tenants {
     /// to another user.
     pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, InvalidTenant> {
         let Some(tenant) = self.check(request)? else { return Ok(None) };
+        // An overlap is identified by the user who gains access and the tenant that is exposed. Overlaps that
+        // exist already do not block the request.
         let exposure = |overlap: &Overlap<'_>| (overlap.outer.user.clone(), overlap.inner.name.clone());
         let known = std::collections::BTreeSet::from_iter(self.overlaps().map(|overlap| exposure(&overlap)));
         let after = self.with(tenant.clone());

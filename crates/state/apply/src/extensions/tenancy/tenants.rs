@@ -62,6 +62,7 @@ pub struct Tenants {
     /// that it stays in the processor's cache.
     prefixes: Vec<Prefix>,
     prefix_bytes: Vec<u8>,
+    /// The position in `list` of each user's tenant.
     by_user: BTreeMap<String, usize>,
 }
 

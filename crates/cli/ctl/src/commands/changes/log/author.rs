@@ -1,5 +1,5 @@
-//! `log --author`. The command filters, and not the member, because some authors arrive from replicas after
-//! the entries.
+//! `log --author`. The filter runs in the command and not in the member, because the command fetches some
+//! authors from replicas only after it has received the entries.
 
 use api::cairnpb::{Author, LogEntry};
 
@@ -30,6 +30,7 @@ impl AuthorFilter {
             return true;
         }
         let Some(Author { user, address, .. }) = &entry.author else {
+            // The expiry of a lease has no author, so none is missing.
             self.unknown += usize::from(!entry.lease_expired);
             return false;
         };

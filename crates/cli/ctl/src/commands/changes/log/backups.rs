@@ -2,9 +2,10 @@
 //!
 //! A *replay* restores a full backup, and applies the increments after it; these files are its *route*. A
 //! replay yields the oldest revision first, but the list begins with the newest. So the entries of a replay
-//! are kept in an unnamed temporary file, and printed when the replay has finished. Completing an entry needs
-//! reads of old values. With a limit, that work is postponed until a compaction or the end of the replay,
-//! when newer revisions have displaced most entries.
+//! are kept in an unnamed temporary file, and printed when the replay has finished. An entry is at first
+//! *pending*: it has only its revision, time and author, because listing its keys needs reads of the store.
+//! Those reads are postponed until a page is full, a compaction is replayed, or the replay ends. With
+//! `--limit`, newer entries have by then displaced most pending ones, which saves their reads.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -67,7 +68,10 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
         eprintln!("These are the changes of timeline {}, an earlier history of this cluster.", timeline.id);
     }
 
+    // The printed undo commands address the cluster of `--cluster`, or else the cluster that continues these
+    // backups, which has another ID after a restore.
     let target = named.unwrap_or(choice.present_id());
+    // Printed commands name the timeline only if the backups have several.
     let timeline = Some(timeline.id).filter(|_| !history.others.is_empty());
     let mut flags = location.with((id != target).then_some(id), timeline).flags();
     flags.push(format!("--cluster {target:x}"));
@@ -127,6 +131,7 @@ async fn revision(
         revision_flag.echo(time, &format!("revision {revision}"));
         return Ok(revision);
     }
+    // `history.listed()` has the revision and time at the end of each backup file.
     let listed = |is_later| history.listed().filter(move |state| (state.time >= time.seconds) == is_later);
     let revision = match revision_flag.flag {
         "since" => listed(false).map(|state| state.revision).max().unwrap_or(1),
@@ -159,17 +164,20 @@ impl Listing<'_> {
         // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one
         // replay over all of them is quicker than several.
         let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
+        // The reasons why the list is incomplete. It begins with the backup files that cannot be read.
         let mut missing = self.history.broken.clone();
         missing.iter().for_each(|why| eprintln!("Changes may be missing: {why}."));
         while until > after.max(first.revision) && left > 0 {
+            // The newest revision up to `until` whose changes the backups have. If that is before `until`,
+            // there is a gap.
             let reached = self.history.last_change(until).unwrap_or(first.revision).max(after);
             if reached < until {
                 let gap = self.history.gap(reached, until);
                 eprintln!("Not listed: {gap}.");
                 // A gap between old backups is a normal result of retention. It makes the list incomplete
                 // only with `--since`, or if damage has caused it.
-                let is_damage = self.history.damage(reached, until).is_some();
-                missing.extend((has_since || is_damage).then_some(gap));
+                let is_from_damage = self.history.damage(reached, until).is_some();
+                missing.extend((has_since || is_from_damage).then_some(gap));
                 until = reached;
                 continue;
             }
@@ -239,6 +247,7 @@ impl Listing<'_> {
         drop(line);
         let state = match replayed {
             Ok(state) => state,
+            // `avoid` excludes the damaged file from later routes, and fails for any other error.
             Err(error) => {
                 eprintln!("{}; continuing without that file.", self.history.avoid(error)?);
                 return Ok(false);
@@ -257,6 +266,7 @@ impl Listing<'_> {
         }
         check_encrypted(&self.history, route);
         search.author.warn();
+        // Complete the entries that are still pending.
         search.before_compaction(&state.store)?;
         while let Some(entries) = search.pages.pop()? {
             self.printer.find_roots(&state.store, &entries).await?;
@@ -273,6 +283,7 @@ impl Listing<'_> {
     }
 }
 
+/// The names and prefixes of the tenants in a replayed state.
 fn tenants(state: &Shared) -> Vec<Tenant> {
     let cluster = state.cluster.get();
     let all = cluster.tenancy.tenants().iter();
@@ -313,6 +324,7 @@ impl Observer for Search<'_> {
         let passes =
             |filter: &Filter| written.events.iter().any(|event| filter.passes(&event.key, event.tombstone));
         if self.revisions.contains(&written.revision) && self.filter.as_ref().is_some_and(passes) {
+            // `circumstances` is an entry with the revision, time, author and lease, but without keys.
             self.pending.extend(Some(written.circumstances()).filter(|entry| self.author.passes(entry)));
             if self.pending.len() > self.limit {
                 self.pending.pop_front();
@@ -338,6 +350,7 @@ impl Observer for Search<'_> {
 #[derive(Default)]
 struct Pages {
     file: Option<File>,
+    /// The byte range of each page in the file.
     places: Vec<Range<u64>>,
 }
 

@@ -75,12 +75,14 @@ impl Printer {
         text += &format!("{clock} revision {}, {}\n", entry.revision, sentence(entry));
         if self.with_keys && key_count(entry) > 1 {
             for one in &entry.keys {
+                // A deleted key has version 0, and a created key version 1.
                 let sign = ['-', '+', '~'][one.version.clamp(0, 2) as usize];
                 text += &format!("    {sign} {}\n", human::key(&one.key));
             }
             let more = key_count(entry) - entry.keys.len() as i64;
             text.extend((more > 0).then(|| format!("    and {} more\n", human::number(more))));
         }
+        // `entry.lease` is the lease whose revocation or expiry deleted the keys.
         if undo.is_some() && entry.lease != 0 {
             text += "    These keys had a lease, and may be locks. The undo restores them only if you add \
                      --without-lease, and they then never expire.\n";
@@ -96,6 +98,7 @@ impl Printer {
         // In two cases the command never has `--yes`: the plan for a container covers more than this entry
         // shows, and keys that come back without their lease never expire.
         let needs_decision = matches!(command.keys, Keys::Container(_)) || entry.lease != 0;
+        // A confirmed command has `--yes`.
         command.is_confirmed = !needs_decision && !tty::stdout().is_terminal();
         Some(command.text(&self.flags))
     }

@@ -27,6 +27,7 @@ use crate::reading::scope::Scope;
 
 /// The result of a search for the wanted state.
 pub(super) enum Found {
+    /// The revision to restore, and the backups if they were read.
     State(i64, Option<Box<Backup>>),
     /// There is no `--to`, and the container was created again after its last deletion.
     CreatedAgain {
@@ -95,6 +96,7 @@ impl Backup {
             let timeline = found.as_ref().map(|found| found.timeline).or(wanted.timeline);
             let mut backups = ::backup::History::open(&choice.archive, Wanted { timeline, ..wanted }).await?;
             let to = found.map(|found| found.moment.revision);
+            // The replay keeps the complete state only at these revisions.
             collected.anchors.extend(to.into_iter().chain(seen));
             let goal = match to {
                 Some(to) => Goal::State { to, to_the_end: seen.is_some() },
@@ -142,6 +144,7 @@ impl Backup {
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
         let timeline = backups.timeline.id;
         let is_named = location.timeline.is_some();
+        // Printed commands name the backups' cluster if it is not the running one, and always the timeline.
         let named = location.cluster.or((id != own).then_some(id));
         let flags = location.with(named, Some(timeline)).flags();
         let is_latest = backups.timeline.is_latest;
@@ -204,6 +207,7 @@ impl Backup {
     /// Whether `live`, a key's version in the cluster at the wanted revision or later, is impossible if the
     /// cluster once had the backups' state.
     fn contradicts(&self, live: &KeyValue) -> bool {
+        // Whether `live` is the stored version, or a later update of the same incarnation of the key.
         let is_origin = |stored: &KeyValue| {
             let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
             stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.to)
@@ -246,6 +250,7 @@ async fn is_active(cluster: &Cluster, container: &Container) -> Result<bool, Fai
     let request = RangeRequest { key: container.key().into(), ..RangeRequest::default() };
     let Some(pair) = cluster.send(request).await.map_err(failure)?.kvs.pop() else { return Ok(false) };
     let deletion = deletion_start::of_container(History::Cluster(cluster), container, cluster.revision).await;
+    // An encrypted container hides its mark, so its history is checked too.
     Ok(!deletion_start::is_terminating(&pair.value) && matches!(deletion, Ok(Deletion::None) | Err(_)))
 }
 
@@ -269,6 +274,8 @@ async fn choose(
     // The backups of another cluster are used only if `--backup-cluster` names it, or if the running cluster
     // has replaced it.
     if location.cluster.is_none() {
+        // `id_with` finds the ID under which this cluster's history has the wanted point. On failure, it
+        // returns the IDs of related clusters that have that point.
         match store.id_with(own, wanted).await {
             Ok(found) => id = found,
             Err(others) => others.iter().for_each(|id| {

@@ -3,7 +3,7 @@
 //!
 //! | module | the object |
 //! |---|---|
-//! | `encryption` | has a key that the API server may no longer have |
+//! | `encryption` | is encrypted with a key that the API server may no longer have |
 //! | `addresses` | is a Service whose IP or node port another one has |
 //! | `orphans` | lacks its Namespace, its definition or its owner |
 //! | `partial_deletions` | is from the middle of a deletion, or comes back without its objects |

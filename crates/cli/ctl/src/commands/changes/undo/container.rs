@@ -41,7 +41,8 @@ pub(super) async fn before_deletion(
             eprintln!("The deletion of {name} began at revision {revision}.");
             return Ok(revision - 1);
         }
-        (Deletion::Unclear(marks), _) => choice(&name, &marks, seen),
+        // The container is encrypted, and each of these versions could be the mark.
+        (Deletion::Unclear(marks), _) => offer_choice(&name, &marks, seen),
         (_, Some(to)) => return Ok(to),
         (_, None) => format!(
             "the start of a deletion of {name} was not found in the history under {}. For an API server \
@@ -57,6 +58,7 @@ pub(super) async fn before_deletion(
 /// deletion was stopped.
 pub(super) async fn last_deletion(history: History<'_>, container: &Container) -> Result<i64, Failure> {
     let name = title(container);
+    // The last trace is the container's newest version that is a deletion or has the mark.
     let why = match deletion_start::last_trace(history, container).await? {
         Some(last) if last.deleted => return Ok(last.revision),
         // Kubernetes may have gone on deleting after an undo made the container active, so that deletion has
@@ -83,7 +85,7 @@ fn not_deleted(name: &str) -> String {
 
 /// Prints the writes that can have begun a deletion, and returns the message that asks the user to choose
 /// one.
-fn choice(name: &str, marks: &[Version], seen: Option<i64>) -> String {
+fn offer_choice(name: &str, marks: &[Version], seen: Option<i64>) -> String {
     for mark in marks {
         let time = (mark.time > 0).then(|| Time::local(mark.time));
         let time = time.map(|time| format!(" at {} {} {}", time.date(), time.clock(), time.zone()));

@@ -80,6 +80,7 @@ pub(super) async fn of_container(
         return of_object(history, &key, at).await;
     }
     let versions = versions_since(history, &key, 0).await?;
+    // An incarnation is a run of versions from one creation of the key to its deletion.
     let mut incarnations = versions.split_inclusive(|version| version.deleted);
     let incarnation = incarnations.rfind(|incarnation| incarnation[0].revision <= at).unwrap_or_default();
     let mut marks = possible_marks(history, container, incarnation, page.compact_revision).await?;
@@ -134,12 +135,15 @@ async fn possible_marks(
     let has_account = account.as_ref().is_some_and(|account| !account.deleted);
     // The revision at which Kubernetes deleted the default ServiceAccount of this incarnation of the
     // container.
-    let swept = account.filter(|one| one.deleted && one.revision > created).map(|one| one.revision);
+    let account_deleted_at =
+        account.filter(|one| one.deleted && one.revision > created).map(|one| one.revision);
+    // Only a deletion through Kubernetes has a mark. It removes the default ServiceAccount, and deletes one
+    // key per revision, unlike `etcdctl del --prefix`.
     let is_by_kubernetes = match end {
         Some(end) => !has_account && !history.is_bulk(end.revision).await?,
-        None => swept.is_some(),
+        None => account_deleted_at.is_some(),
     };
-    let is_update = |one: &&Version| one.version > 1 && one.revision < swept.unwrap_or(until);
+    let is_update = |one: &&Version| one.version > 1 && one.revision < account_deleted_at.unwrap_or(until);
     let updates =
         if is_by_kubernetes { Vec::from_iter(incarnation.iter().filter(is_update)) } else { Vec::new() };
     // The updates are checked from the newest to the oldest, until one of the rules in the module's header
@@ -149,19 +153,22 @@ async fn possible_marks(
     for update in updates.into_iter().rev() {
         let is_compacted = update.revision <= compacted;
         let is_old = marks.last().is_some_and(|next| is_compacted || !is_soon(update, next));
-        if update.revision < last_creation || swept.is_some() && is_old {
+        if update.revision < last_creation || account_deleted_at.is_some() && is_old {
             break;
         }
         marks.push(update.clone());
         if !is_compacted {
+            // The objects that existed before this update and were deleted by `until`.
             let objects = history.lost(container, update.revision - 1, until).await?;
             last_creation = objects.iter().map(|pair| pair.create_revision).fold(last_creation, i64::max);
         }
     }
     marks.reverse();
-    if swept.is_none() && marks.len() > 1 {
+    // The last of several writes is the controller's status update.
+    if account_deleted_at.is_none() && marks.len() > 1 {
         marks.pop();
     }
+    // Without any mark, the deletion began with the removal of the container's key.
     Ok(if marks.is_empty() { Vec::from_iter(end.cloned()) } else { marks })
 }
 

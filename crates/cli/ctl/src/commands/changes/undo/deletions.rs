@@ -88,8 +88,8 @@ struct Writer<'a> {
     checked: i64,
     /// The range of the keys to put back. It becomes `None` once another client may have deleted a key in it.
     untouched: Option<(Bytes, Bytes)>,
-    /// The revision of this writer's last write, if no request has followed it. It saves a read of the
-    /// current revision, which would be no more recent by the time it arrives.
+    /// The revision of this writer's last write, if no request has followed it. The next write uses it as the
+    /// current revision, which saves a read: the result of a read would be just as old when it arrives.
     latest: Option<i64>,
     written: &'a mut Revisions,
 }
@@ -107,6 +107,8 @@ impl Writer<'_> {
         let written = write_batch(self.deletions.cluster, steps, rules).await?;
         let Written::Done(Some(revision)) = written else { return Ok(written) };
         self.written.add(revision..=revision);
+        // Another client wrote between the check and this write, and may have deleted a key that was just put
+        // back.
         if revision > before + 1 {
             let keys = self.mark(steps, revision - 1).await?;
             self.delete_again(keys, revision).await?;
@@ -121,6 +123,8 @@ impl Writer<'_> {
 
     /// As [`Deletions::mark`], unless no key can have been deleted.
     async fn mark(&mut self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
+        // One Log request can prove that no key in the range was deleted since `checked`, which saves reading
+        // each key's history.
         if let Some(range) = self.untouched.take_if(|_| at > self.checked) {
             let (key, range_end) = range.clone();
             let filter = Some(LogFilter { deletions_only: true, ..LogFilter::default() });

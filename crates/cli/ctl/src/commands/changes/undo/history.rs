@@ -29,6 +29,7 @@ impl History<'_> {
         }
     }
 
+    /// A page of the versions of one key, the newest first.
     pub(super) async fn versions(self, request: HistoryRequest) -> Result<HistoryResponse, Failure> {
         match self {
             History::Cluster(cluster) => cluster.send(request).await.map_err(failure),

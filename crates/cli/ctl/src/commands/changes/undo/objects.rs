@@ -49,8 +49,9 @@ pub(super) fn keep_encrypted_updates(
     // A suspected Namespace counts as terminating only if its default ServiceAccount is gone, because a
     // deletion removes that.
     let is_lost = |key: Vec<u8>| steps.iter().any(|step| step.action == Action::PutBack && step.key == key);
-    let swept = suspected.iter().filter(|one| one.default_account().is_none_or(is_lost));
-    let terminating = Vec::from_iter(marked.iter().chain(swept));
+    // A definition has no ServiceAccount, so a suspected one always counts.
+    let confirmed = suspected.iter().filter(|one| one.default_account().is_none_or(is_lost));
+    let terminating = Vec::from_iter(marked.iter().chain(confirmed));
     for step in steps.iter_mut().filter(|step| step.action == Action::Change) {
         let is_explained = terminating.iter().any(|one| one.holds(&step.key))
             || suspected.iter().any(|one| step.key == one.key());
@@ -68,6 +69,7 @@ pub(super) async fn skip_terminating_versions(
     rules: &Rules,
 ) -> Result<(), Failure> {
     let revives_terminating = |step: &&mut Step| {
+        // A step `revives` a key that was deleted after the wanted version.
         step.action.writes()
             && step.revives
             && step.wanted.as_ref().is_some_and(|wanted| is_terminating(&wanted.value))
@@ -92,8 +94,8 @@ pub(super) async fn skip_terminating_versions(
     stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
 }
 
-/// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one
-/// stage.
+/// Sorts the steps into the stages in which they are written. A stage is written completely before the next
+/// one begins. Keys that are not Kubernetes objects are all in one stage.
 ///
 /// 1. A Namespace or definition that still exists, because its controller deletes the contents as long as it
 ///    is terminating.
@@ -110,6 +112,7 @@ pub(super) fn order(steps: &mut [Step], scope: &Scope) {
     let by_uid: BTreeMap<&str, &Metadata> =
         objects.iter().flatten().map(|one| (one.uid.as_str(), &**one)).collect();
     for (step, object) in steps.iter_mut().zip(&objects) {
+        // An object's stage is 1 plus the length of its longest chain of owners within the plan.
         let mut generation = Vec::from_iter(object.as_deref());
         step.stage = 1;
         while step.stage < MAX_DEPTH && !generation.is_empty() {

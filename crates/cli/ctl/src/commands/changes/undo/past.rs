@@ -85,6 +85,7 @@ impl Stored {
     }
 }
 
+/// The collected versions. It observes a replay of the backups, and then responds to the undo's queries.
 pub(super) struct PastVersions {
     pub(super) collected: CollectedKeys,
     /// The versions of each key, the oldest first.
@@ -137,8 +138,11 @@ impl Observer for PastVersions {
             };
             let is_whole = self.collected.whole.contains(&key);
             let versions = self.keys.entry(key.clone()).or_default();
+            // The replaced version was written after the newest anchor, so no anchor needs it.
             let is_needless =
                 |old: &mut Stored| !is_whole && !old.is_deletion() && old.pair.mod_revision > self.anchor;
+            // Before a deletion, the replaced version is kept without its value, to show that the key
+            // existed.
             if let Some(old) = versions.pop_if(is_needless).filter(|_| event.tombstone) {
                 versions.push(Stored { pair: KeyValue { key, value: Bytes::new(), ..old.pair }, ..old });
             }

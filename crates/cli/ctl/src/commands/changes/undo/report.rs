@@ -24,12 +24,15 @@ fn verb(action: Action) -> &'static str {
 
 /// Why a key is not written, or what to know before it is.
 fn reason(step: &Step, blockers: &Blockers) -> Option<String> {
+    // A blocker is a reason why Kubernetes could not use the object that the step writes.
     if let Some(reason) = blockers.reason(&step.key).filter(|_| step.action.writes()) {
         return Some(reason);
     }
     Some(match step.action {
         Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
         Action::PutBack | Action::Change => {
+            // `earlier` is set only if the step writes a version from before the object's mark. Otherwise
+            // there is nothing to note.
             format!("as at revision {}, before its deletion began", step.earlier?)
         }
         Action::Delete | Action::AlreadyDone => return None,

@@ -35,6 +35,7 @@ impl Undo<'_> {
         let Some(span) = self.written.span() else { return Ok(String::new()) };
         let to = span.start() - 1;
         let seen = *span.end();
+        // The keys that other clients changed between the undo's own writes.
         let mut foreign = BTreeSet::new();
         for gap in self.written.gaps(span) {
             match self.changed_in(gap.clone()).await? {
@@ -43,6 +44,7 @@ impl Undo<'_> {
             }
         }
         let done = self.steps.iter().filter(|step| step.action == Action::AlreadyDone);
+        // The keys that were already undone before this run, and that the reverse command does not cover.
         let mut left: BTreeSet<&Bytes> = done.map(|step| &step.key).collect();
         let mut sum = PlanSum::default();
         let mut has_leases = false;

@@ -16,7 +16,7 @@ use crate::reading::backups::check_encrypted;
 
 /// The advice if the last deletion is not found. A search stops at a gap in the backups, because the gap may
 /// hide a later deletion than those before it.
-const OTHERS: &str = "`cairn log` lists the deletions that the backups have, also in earlier timelines";
+const LOG_ADVICE: &str = "`cairn log` lists the deletions that the backups have, also in earlier timelines";
 
 /// What an undo looks for.
 #[derive(Clone, Copy)]
@@ -36,12 +36,13 @@ pub(super) async fn search(
     goal: Goal,
 ) -> Result<PastVersions, Failure> {
     let end = backups.timeline.last().revision;
-    // The replay must include the revision `passed`, and ends after the revision `until`.
-    let (mut passed, mut until) = match goal {
+    // The replay must include the revision `must_include`, and ends after the revision `until`.
+    let (mut must_include, mut until) = match goal {
         Goal::State { to, to_the_end: true } => (to, end),
         // The replay continues for `SOON` after `to`, because what Kubernetes did next shows whether it was
         // deleting an object.
         Goal::State { to, .. } => {
+            // `backups.listed()` has the revision and time at the end of each backup file.
             let time = backups.listed().filter(|state| state.revision >= to).map(|state| state.time).min();
             let later = backups.listed().filter(|state| time.is_some_and(|time| state.time > time + SOON));
             (to, later.map(|state| state.revision).min().unwrap_or(end).max(to + 1))
@@ -52,24 +53,26 @@ pub(super) async fn search(
     // earlier full backup, `extended` has the first and last revision of the previous attempt.
     let mut earlier = 0;
     let mut extended = None;
+    // Whether a damaged file prevents going further back.
     let mut is_blocked = false;
     loop {
-        let route = backups.route(passed, until, earlier, 0);
+        let route = backups.route(must_include, until, earlier, 0);
         if let Some((first, last)) = extended
             && !route.as_ref().is_ok_and(|route| route.end().revision >= last)
         {
             // The longer route ends too early, because a damaged file lies between the two full backups. The
             // search returns to the previous route.
-            (passed, earlier, extended, is_blocked) = (first, 0, None, true);
+            (must_include, earlier, extended, is_blocked) = (first, 0, None, true);
             continue;
         }
         let route = route.map_err(|gap| match goal {
             Goal::State { .. } => Failure::from(gap),
-            _ => Failure::new(ERROR, format!("{gap}. {OTHERS}")),
+            _ => Failure::new(ERROR, format!("{gap}. {LOG_ADVICE}")),
         })?;
         let past = match replay(backups, &route, &collected).await {
             Ok(past) => past,
             Err(error) => {
+                // `avoid` excludes the damaged file from later routes, and fails for any other error.
                 eprintln!("{}; continuing without that file.", backups.avoid(error)?);
                 continue;
             }
@@ -86,39 +89,46 @@ pub(super) async fn search(
             }
             (Some(container), Goal::EarlierDeletion) => deletion_start::last_of(history, container).await?,
         };
+        // Whether the backups have the changes up to this full backup without a gap, so that the search can
+        // go further back.
         let has_earlier = !is_blocked && backups.last_change(first) == Some(first);
         let exists = collected.container.as_ref().is_some_and(|one| past.at(&one.key(), past.last).is_some());
         // Whether the deletion may have begun before this replay did.
-        let mut is_cut = matches!(deletion, Deletion::Compacted)
+        let mut may_begin_earlier = matches!(deletion, Deletion::Compacted)
             || collected.container.as_ref().is_some_and(|one| may_be_marked(&past, one));
         let to = match (deletion, goal) {
             (Deletion::Began(mark), _) => Some(mark - 1),
             (_, Goal::State { to, .. }) => Some(to),
             (Deletion::None, _)
-                if !is_cut && (!exists || matches!(goal, Goal::EarlierDeletion)) && has_earlier =>
+                if !may_begin_earlier
+                    && (!exists || matches!(goal, Goal::EarlierDeletion))
+                    && has_earlier =>
             {
-                (passed, until, earlier, extended) = (first - 1, first, 2 * earlier + 1, None);
+                // This period has no deletion. Search the period before it, with about twice as many full
+                // backups.
+                (must_include, until, earlier, extended) = (first - 1, first, 2 * earlier + 1, None);
                 continue;
             }
             _ => None,
         };
         // An object that was being deleted at `to` is restored as it was before its mark. That needs all its
-        // versions, so the replay is repeated if a key is added to `whole`.
+        // versions, so its key is added to `whole`, the keys for which a replay keeps every version, and the
+        // replay is repeated.
         let known = collected.whole.len();
         for pair in to.into_iter().flat_map(|to| past.pairs(to)) {
             if past.is_deleted_after(&pair.key, pair.mod_revision)
                 && collected.selects(&pair.key)
                 && is_terminating(&pair.value)
             {
-                is_cut |= !collected.whole.insert(pair.key.clone())
+                may_begin_earlier |= !collected.whole.insert(pair.key.clone())
                     && matches!(
                         deletion_start::of_object(history, &pair.key, pair.mod_revision).await?,
                         Deletion::Compacted
                     );
             }
         }
-        if is_cut && has_earlier {
-            (passed, earlier, extended) = (first - 1, earlier / 2, Some((first, past.last)));
+        if may_begin_earlier && has_earlier {
+            (must_include, earlier, extended) = (first - 1, earlier / 2, Some((first, past.last)));
         } else if collected.whole.len() == known {
             check_encrypted(backups, &route);
             return Ok(past);
@@ -145,9 +155,10 @@ fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
     let first = past.first;
     let has_account =
         |one: &Container| one.default_account().is_none_or(|key| past.at(&key, first.revision).is_some());
-    let is_swept = !has_account(container) && has_account(&Container::namespace(&container.root, "default"));
+    let has_lost_account =
+        !has_account(container) && has_account(&Container::namespace(&container.root, "default"));
     past.at(&key, first.revision).is_some_and(|pair| pair.version > 1 && is_encrypted(&pair.value))
-        && (is_swept || past.is_written_by(&key, first.time + SOON))
+        && (has_lost_account || past.is_written_by(&key, first.time + SOON))
 }
 
 /// The failure for a search whose result, `past`, does not contain the start of the container's deletion.
@@ -169,7 +180,7 @@ pub(super) fn not_found(backups: &backup::History, past: &PastVersions, containe
         };
         format!(
             "the start of a deletion of {name} was not found in the backups under {}, and {limit}. Check the \
-             name, or give --to with a revision or time at which it existed. {OTHERS}",
+             name, or give --to with a revision or time at which it existed. {LOG_ADVICE}",
             human::key(&container.root)
         )
     };

@@ -28,7 +28,7 @@ use crate::writing::plan::{Action, Step};
 
 /// A sweep counts as finished when no object has disappeared for this long. A sweep passes the kinds without
 /// objects within a few seconds.
-const QUIET: Duration = Duration::from_secs(10);
+const QUIET_TIME: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(2);
 
 /// The most rounds of waiting and writing. The controller can update the Namespace just before a round writes
@@ -80,6 +80,8 @@ impl Undo<'_> {
                 // An interrupted run has made the container active. If keys are left to write, this run
                 // resumes that run, and the sweep may still be going on.
                 Some(Action::AlreadyDone) => !self.has_writes(),
+                // The container was written after `seen`. The sweep is over unless its last stored version is
+                // still the same incarnation, and may be marked.
                 Some(Action::WrittenLater) => {
                     let last = match self.cluster.newest(&key, 0).await? {
                         Some(last) if last.deleted => self.cluster.newest(&key, last.revision).await?,
@@ -112,9 +114,11 @@ impl Undo<'_> {
             "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} \
              s, to put those back too.\n\
              If the undo is interrupted, list the missing objects with: {rest}",
-            QUIET.as_secs()
+            QUIET_TIME.as_secs()
         );
         let mut steps = mem::take(&mut self.steps);
+        // The rounds make new plans. The original one is restored afterwards, for the report and the printed
+        // commands.
         let plan = (self.seen, self.sum);
         let result = self.rounds(&mut steps).await;
         (self.steps, (self.seen, self.sum)) = (steps, plan);
@@ -124,6 +128,8 @@ impl Undo<'_> {
         })
     }
 
+    /// Repeatedly waits for quiet and puts back the lost objects, until no container is terminating any more.
+    /// Adds the performed steps to `done`.
     async fn rounds(&mut self, done: &mut Vec<Step>) -> Result<(), Failure> {
         for _ in 0..ROUNDS {
             let containers = mem::take(&mut self.stopped);
@@ -152,8 +158,8 @@ impl Undo<'_> {
         Err(Failure::new(ERROR, "Kubernetes is still deleting objects"))
     }
 
-    /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET`]. The number
-    /// of objects is finite, so the wait ends.
+    /// Plans the steps for the lost objects, once no further object has been lost for [`QUIET_TIME`]. The
+    /// number of objects is finite, so the wait ends.
     async fn plan_when_quiet(&mut self, containers: &BTreeSet<Container>) -> Result<(), Failure> {
         let mut lost = BTreeSet::new();
         let mut last_loss = Instant::now();
@@ -168,7 +174,7 @@ impl Undo<'_> {
             if lost.len() > known {
                 last_loss = Instant::now();
             }
-            if last_loss.elapsed() >= QUIET {
+            if last_loss.elapsed() >= QUIET_TIME {
                 break;
             }
             sleep(POLL).await;

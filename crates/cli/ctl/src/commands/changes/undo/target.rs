@@ -43,6 +43,7 @@ impl Target {
             // If the cluster's history has the deletion, the backups are not used, because they may not have
             // such a recent deletion yet.
             if let Some((container, place)) = scope.container().zip(location.as_ref())
+                // The operator has not named a cluster or a timeline in the backups.
                 && !place.is_chosen()
                 && is_recent(cluster, &container, revision_flag).await
             {
@@ -81,6 +82,7 @@ async fn is_recent(cluster: &Cluster, container: &Container, to: Option<Revision
     }
 }
 
+/// Finds the revision to restore in the cluster's own history. `revision_flag` is `--to`.
 async fn in_history(
     call: &Call,
     cluster: &Cluster,

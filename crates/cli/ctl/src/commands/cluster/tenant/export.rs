@@ -142,6 +142,7 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&name)?;
     let part = Unfinished::new(name.into());
     let mut writer = bolt::Writer::create(file)?;
+    // Create etcd's buckets. All but `key` stay empty.
     for empty in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key"] {
         writer.bucket(empty.as_bytes())?;
     }
@@ -166,6 +167,7 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
         writer.put(b"meta", mark.as_bytes(), &row_key(revision, 0))?;
     }
     let mut file = writer.finish()?;
+    // A snapshot ends with the SHA-256 of the database.
     bolt::digest::append(&mut file)?;
     file.sync_all()?;
     fs::rename(part.path(), path)?;

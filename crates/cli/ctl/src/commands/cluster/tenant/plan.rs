@@ -5,10 +5,10 @@
 //! harmless:
 //!
 //! 1. A previous user loses the role, before the role gains anything.
-//! 2. The role changes. It keeps its former prefix until it has the new one, so the kind of that permission
-//!    is never forgotten.
+//! 2. The role changes. It keeps its former prefix until it has the new one, so that a repeated command still
+//!    finds whether the permission was read-only.
 //! 3. The prefix and the user are saved. Until then, a repeated command sees what the first one saw.
-//! 4. The user gains the role, which has lost all that it is to lose.
+//! 4. The new user gains the role, only after the role's other permissions are revoked.
 //!
 //! Between steps 2 and 3, the role has a prefix that the tenant lacks, which looks like a permission that the
 //! operator has granted. So a move first stores that prefix in a [record](move_record). Any later command
@@ -57,6 +57,7 @@ pub(super) struct Access {
     /// The users that have the role. Only the new user and the users that the change
     /// [replaces](Change::replaces) need to be listed.
     pub(super) holders: Vec<String>,
+    /// Whether the tenant's new user exists.
     pub(super) has_user: bool,
     /// The permissions in the [record](move_record) of a move; none if there is no record.
     pub(super) record: Option<Vec<Permission>>,
@@ -65,13 +66,16 @@ pub(super) struct Access {
 /// One request that writes.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Step {
+    /// Saves the tenant itself.
     Save(ChangeTenantRequest),
+    /// Revokes the tenant's role from this user.
     RevokeRole(String),
     AddRole,
     Revoke(Permission),
     Grant(Permission),
     AddUser,
     GrantRole,
+    /// This step and the next two create, extend and delete the [record](move_record) of a move.
     AddRecord,
     Record(Permission),
     DeleteRecord,
@@ -156,11 +160,14 @@ impl Change {
         let found = access.role.as_deref().unwrap_or_default();
         let recorded = access.record.as_deref().unwrap_or_default();
         let Tenant { name, prefix, .. } = &self.after;
+        // The key with which the tenant's Kubernetes API servers coordinate compactions. It lies outside of
+        // the prefix, and its permission never moves.
         let counter = compaction_counter(name);
         let (counters, found): (Vec<Permission>, Vec<Permission>) =
             found.iter().cloned().partition(|one| one.key == counter && one.range_end.is_empty());
         let shared = |one: &Permission, prefix| range(one).intersection(&KeyRange::prefix(prefix));
         let is_inside = |one: &Permission| shared(one, prefix) == range(one);
+        // Whether the role already has access to any of the tenant's keys.
         let is_set_up = self.in_use().is_some_and(|before| {
             found.iter().any(|one| is_inside(one) || !shared(one, &before.prefix).is_empty())
         });
@@ -178,6 +185,8 @@ impl Change {
             former.is_some_and(|former| is_on(one, former))
                 || abandoned.iter().any(|other| is_on(one, &other.key))
         };
+        // The permission type for the new prefix: that of the former prefix, or the recorded one, or
+        // `readwrite` for a new role.
         let kind = former.and_then(|former| on_prefix(&found, former)).or(recorded_kind);
         let kind = kind.or(is_new.then_some(Type::Readwrite));
         if self.sets_user() && kind.is_none() && !found.iter().any(is_inside) {

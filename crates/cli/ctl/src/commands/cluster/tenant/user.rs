@@ -20,6 +20,8 @@ pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, E
     if change.after.user.is_empty() && !change.sets_user() {
         return Ok(Access::default());
     }
+    // A role of this name exists only while a change of the tenant's prefix is unfinished, and records the
+    // new prefix.
     let record = permissions(cluster, move_record(&change.after.name)).await?;
     let role = role(&change.after.name);
     let user = &change.after.user;
@@ -52,6 +54,7 @@ pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Res
     let name = human::one_line(&tenant.user);
     let record = move_record(&tenant.name);
     let written = match step {
+        // The caller saves the tenant itself.
         Step::Save(_) => Ok(None),
         Step::RevokeRole(name) => {
             let note = format!("Revoked role {role} from user {}.", human::one_line(&name));

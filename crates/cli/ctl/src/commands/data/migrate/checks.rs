@@ -28,14 +28,15 @@ enum Finding {
 /// The member list is not available.
 pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, String>) -> Result<bool, Failure> {
     let all = members.query_all().await?;
+    // The server to which the members are migrated: Cairn, or etcd with `--back`.
     let to = members.to;
-    let mut is_fit = true;
+    let mut can_migrate = true;
     let mut print = |about: &str, found: Finding| {
         let (mark, message) = match found {
             Pass(message) => ("ok", message),
             Note(message) => ("note", message),
             Fail(message) => {
-                is_fit = false;
+                can_migrate = false;
                 ("STOP", message)
             }
         };
@@ -83,13 +84,14 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     print("gates", gates(members, &all).await)?;
     print("disk", disk(&all))?;
     plan(&all, to, replaced).into_iter().try_for_each(|step| print("plan", step))?;
-    Ok(is_fit)
+    Ok(can_migrate)
 }
 
 fn join_names(names: impl IntoIterator<Item = String>) -> String {
     names.into_iter().collect::<Vec<_>>().join(", ")
 }
 
+/// Checks that every member responds, and that one of them leads.
 fn present(all: &[Member]) -> Finding {
     let absence =
         |one: &Member| Some(format!("{} does not respond: {}", one.name(), one.info.as_ref().err()?));
@@ -113,6 +115,7 @@ fn etcds(all: &[Member]) -> impl Iterator<Item = ((u32, u32, u32), &Member)> {
     all.iter().filter_map(|member| Some((member.etcd_version()?, member)))
 }
 
+/// Checks that Cairn can share a cluster with each member's release of etcd.
 fn versions(all: &[Member]) -> Finding {
     let Some((oldest, old)) = etcds(all).min_by_key(|(version, _)| *version) else {
         return Pass("no member runs etcd".to_owned());
@@ -186,6 +189,7 @@ async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
     let of_cairn = all.iter().filter(|member| member.kind() == Some(Kind::Cairn));
     let overviews =
         join_all(of_cairn.map(|member| members.send_to(&member.listed, OverviewRequest {}))).await;
+    // `has_tenancy` is true if tenants or `--keep-history` are in use.
     overviews.iter().flatten().any(|one| one.has_tenancy())
 }
 
@@ -225,6 +229,7 @@ fn lenient_member(all: &[Member]) -> Option<&Member> {
 /// Warns of clients that Cairn will refuse, unless authentication is known to be disabled.
 async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
     let old = lenient_member(all)?;
+    // The request for the auth status is sent only if no member can run etcd 3.4, which panics at it.
     if support_auth_status(all)
         && members.send_to(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
     {
@@ -248,6 +253,8 @@ fn learners(all: &[Member]) -> Finding {
     }
 }
 
+/// Converts the comparison of the members' data into findings. A difference does not stop a migration back to
+/// etcd.
 fn data(compared: ComparisonResult, all: &[Member], to: Kind) -> Vec<Finding> {
     match compared {
         ComparisonResult::Same(revision, gaps) => {
@@ -287,7 +294,7 @@ async fn entries(members: &Members, all: &[Member]) -> Finding {
 }
 
 /// The feature gates that are on, from the metrics.
-fn switched_on(page: &str) -> BTreeSet<&str> {
+fn enabled_gates(page: &str) -> BTreeSet<&str> {
     let gates = page.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("etcd_server_feature_enabled{name=\"")?.split_once('"')?;
         rest.ends_with(" 1").then_some(name)
@@ -295,6 +302,7 @@ fn switched_on(page: &str) -> BTreeSet<&str> {
     gates.collect()
 }
 
+/// Reports the feature gates that are enabled on any member.
 async fn gates(members: &Members, all: &[Member]) -> Finding {
     let pages = join_all(all.iter().map(|member| members.page(&member.listed, "/metrics"))).await;
     if pages.iter().any(Option::is_none) {
@@ -304,13 +312,14 @@ async fn gates(members: &Members, all: &[Member]) -> Finding {
                 .to_owned(),
         );
     }
-    let on: BTreeSet<&str> = pages.iter().flatten().flat_map(|page| switched_on(page)).collect();
+    let on: BTreeSet<&str> = pages.iter().flatten().flat_map(|page| enabled_gates(page)).collect();
     match on.is_empty() {
         true => Pass("no feature gate is enabled".to_owned()),
         false => Pass(format!("{}: all known to Cairn", join_names(on.into_iter().map(str::to_owned)))),
     }
 }
 
+/// Reports the disk space that a conversion needs: twice the largest database.
 fn disk(all: &[Member]) -> Finding {
     let sizes = all.iter().filter_map(|member| Some(member.info.as_ref().ok()?.status.db_size));
     let mebibytes = sizes.max().unwrap_or(0) / (1 << 20) + 1;
@@ -413,6 +422,6 @@ mod tests {
         let page = "# TYPE etcd_server_feature_enabled gauge\n\
                     etcd_server_feature_enabled{name=\"AllAlpha\",stage=\"ALPHA\"} 0\n\
                     etcd_server_feature_enabled{name=\"CompactHashCheck\",stage=\"ALPHA\"} 1\n";
-        assert_eq!(switched_on(page).into_iter().collect::<Vec<_>>(), ["CompactHashCheck"]);
+        assert_eq!(enabled_gates(page).into_iter().collect::<Vec<_>>(), ["CompactHashCheck"]);
     }
 }

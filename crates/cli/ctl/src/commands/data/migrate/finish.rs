@@ -36,6 +36,7 @@ async fn finish(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let mut members = Members::of(&call, connected.settings.clone(), Kind::Cairn).await?;
     let all = members.query_all().await?;
+    // The cluster version, from the first member that reports it.
     let mut version = None;
     for member in all.iter().filter(|member| member.info.is_ok()) {
         if version.is_none() {

@@ -24,7 +24,7 @@ use crate::connection::scan::ClusterScanner;
 use crate::connection::scan::topology::Topology;
 
 /// How long a membership change is retried while etcd refuses it as unhealthy.
-const CHANGED_WITHIN: Duration = Duration::from_secs(60);
+const CHANGE_RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// How long a member may be behind while the member lists are compared.
 const MAX_WAIT_FOR_LISTS: Duration = Duration::from_secs(5);
@@ -61,6 +61,7 @@ impl ServerInfo {
 /// A member from the member list, with its own report or the reason why there is none.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
+    /// The member's entry in the member list.
     pub(super) listed: Listed,
     pub(super) info: Result<ServerInfo, String>,
 }
@@ -209,8 +210,8 @@ impl Members {
             self.settings.endpoints = voters;
         }
         self.topology = scan.topology;
-        // A learner that only some members list never responds. It is left out, so that it does not block a
-        // migration back to etcd.
+        // If the member lists differ, some may have an unstarted learner that does not really exist, and so
+        // never responds. Such a learner is left out, so that it does not block a migration back to etcd.
         let is_unstarted = |member: &Member| member.listed.is_learner && member.listed.name.is_empty();
         if self.to == Kind::Etcd
             && members.iter().any(is_unstarted)
@@ -250,13 +251,13 @@ impl Members {
     /// Returns a connection to a member, with a fresh status. A broken connection is replaced by one that
     /// leads to the same cluster ID and member ID.
     pub(super) async fn link(&self, member: &Listed) -> Result<Link, String> {
-        let is_it =
+        let leads_to_member =
             |link: &Link| (link.header().cluster_id, link.header().member_id) == (self.cluster_id, member.id);
         let known = self.links().get(&member.id).cloned();
         let addresses = match known {
             Some(mut link) => {
                 let status = link.send(StatusRequest {}).await;
-                if status.map(|status| link.status = status).is_ok() && is_it(&link) {
+                if status.map(|status| link.status = status).is_ok() && leads_to_member(&link) {
                     return Ok(link);
                 }
                 vec![link.endpoint]
@@ -264,7 +265,7 @@ impl Members {
             None => [&self.scanner.settings.endpoints[..], &member.client_ur_ls].concat(),
         };
         let opened = join_all(addresses.iter().map(|address| self.scanner.open(address, None))).await;
-        let link = opened.into_iter().flatten().find(is_it);
+        let link = opened.into_iter().flatten().find(leads_to_member);
         let link = link.ok_or_else(|| format!("member {:x} does not respond", member.id))?;
         self.links().insert(member.id, link.clone());
         Ok(link)
@@ -304,9 +305,9 @@ impl Members {
     /// Changes the membership. etcd refuses that until all members have been connected for some seconds.
     ///
     /// # Errors
-    /// The cluster refuses the change for another reason, or for longer than [`CHANGED_WITHIN`].
+    /// The cluster refuses the change for another reason, or for longer than [`CHANGE_RETRY_TIME`].
     pub(super) async fn change<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Failure> {
-        let until = Instant::now() + CHANGED_WITHIN;
+        let until = Instant::now() + CHANGE_RETRY_TIME;
         loop {
             let client = connect(&self.settings).await?;
             match client.call(request.clone(), self.until()).await {

@@ -22,8 +22,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_FAILURES: u32 = 10;
 
 /// The number of attempts to transfer leadership. A transfer fails if the new leader is behind.
-const TRANSFERS: usize = 10;
+const TRANSFER_ATTEMPTS: usize = 10;
 
+/// A migration. `members.to` is the server to which the members move.
 pub(super) struct Steps {
     pub(super) members: Members,
     /// The peer URLs of new members, by the names of the members that they replace.
@@ -113,7 +114,7 @@ impl Steps {
             return Ok(());
         };
         let mut last = String::new();
-        for _ in 0..TRANSFERS {
+        for _ in 0..TRANSFER_ATTEMPTS {
             let request = MoveLeaderRequest { target_id: successor.listed.id };
             if let Err(error) = self.members.send_to(&leaving.listed, request).await {
                 last = format!(": {error}");
@@ -178,11 +179,12 @@ impl Steps {
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
             }
-            // One member may be down, because the operator may be switching another member than this one. Two
-            // stop the migration.
-            let silent =
+            // One member may be down, even if it is not this one, because the operator may be switching
+            // another member instead. If two are down, the migration stops.
+            let down_count =
                 failures.iter().filter(|count| **count >= MAX_FAILURES).count() + usize::from(own.is_err());
-            if let Some(at) = failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| silent > 1)
+            if let Some(at) =
+                failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| down_count > 1)
             {
                 return Err(stopped(format!(
                     "{} stopped responding while {name} is being switched. Get both running again before you continue",
@@ -218,6 +220,7 @@ impl Steps {
         line(&format!("  {} was removed and will exit; clients now need the address of {name}", old.name()))
     }
 
+    /// The name for the member that replaces `old`, such as `m1-cairn`.
     fn name_for(&self, old: &str) -> String {
         format!("{old}-{}", self.members.to.to_string().to_lowercase())
     }
@@ -268,7 +271,8 @@ impl Steps {
                 if !new.listed.is_learner {
                     return Ok(());
                 }
-                // etcd loses the user when it forwards this request to the leader, so it goes there directly.
+                // An etcd follower drops the client's identity when it forwards this request, so the request
+                // is sent to the leader directly.
                 if let Some(leader) = all.iter().find(|member| member.leads())
                     && let Err(error) =
                         self.members.send_to(&leader.listed, MemberPromoteRequest { id }).await
@@ -310,6 +314,7 @@ impl Steps {
         }
     }
 
+    /// Prints the result of a comparison. A difference stops a migration to Cairn, but not one back to etcd.
     fn report(&self, compared: ComparisonResult, all: &[Member]) -> Result<(), Failure> {
         let next_step = verification::next_step(all, self.members.to);
         match compared {

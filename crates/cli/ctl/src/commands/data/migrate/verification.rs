@@ -55,6 +55,8 @@ pub(super) fn next_step(all: &[Member], to: Kind) -> &'static str {
 
 /// Compares all subjects, and then the keys. All members must have responded.
 pub(super) async fn compare(members: &Members, all: &[Member]) -> ComparisonResult {
+    // etcd 3.4 panics at the request for the auth revision, so that subject is skipped if a member may run
+    // 3.4.
     let subjects = Vec::from_iter(
         SUBJECTS.into_iter().filter(|one| *one != Subject::AuthRevision || support_auth_status(all)),
     );
@@ -65,6 +67,7 @@ pub(super) async fn compare(members: &Members, all: &[Member]) -> ComparisonResu
             Vec::from_iter(found.differences.iter().map(ToString::to_string)).join(". Also, "),
         );
     }
+    // A gap is a subject that could not be read from some member.
     let gaps =
         found.gaps.iter().map(|(subject, why)| format!("the {subject} were not compared ({why})")).collect();
     let is_linked = |id| voters.iter().any(|(_, link)| link.header().member_id == id);

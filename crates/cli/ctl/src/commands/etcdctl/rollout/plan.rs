@@ -37,6 +37,7 @@ pub(super) struct View {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Proceed,
+    /// Removes the member with this ordinal.
     Remove(usize),
     /// The change may proceed if this state lasts.
     Wait(WaitReason),
@@ -48,6 +49,7 @@ pub(super) enum Step {
 pub(super) enum WaitReason {
     /// No pod is ready, as before the first installation, while the cluster is paused, or before a restore.
     NoPodReady,
+    /// This pod has just started, so an earlier rollout may still be under way.
     JustStarted(usize),
 }
 
@@ -68,8 +70,8 @@ impl View {
     pub(super) fn step(&self) -> Step {
         let (stay, go) = self.pods.split_at(self.replicas);
         let surplus = self.members.iter().flatten().copied().filter(|at| *at >= self.replicas);
-        // Members that are down are removed first, since that raises the number of failures that the cluster
-        // tolerates.
+        // `next` is the surplus member to remove next. Members that are down are removed first, since that
+        // raises the number of failures that the cluster tolerates.
         let next = surplus.max_by_key(|at| (!self.is_ready(*at), *at));
         let is_reachable = |pods: &[Pod]| pods.iter().any(|pod| *pod != Pod::Unreachable);
         let has_shrunk = self.previous.is_some_and(|previous| previous > self.replicas) || is_reachable(go);
@@ -88,6 +90,7 @@ impl View {
         };
         // A cluster of one or two members loses its quorum during any restart, so its changes are not refused
         // for that.
+        // `spare` is the number of members that may be down.
         let spare = self.replicas - quorum;
         if spare > 0 && self.not_ready().filter(|at| *at < highest).count() >= spare {
             return Step::Refuse(RefusalReason::Restart(highest));

@@ -27,6 +27,7 @@ const AMBIGUOUS: &str = r#"cannot determine which fields of this list are base64
 /// The flags by which Consul's clients mark the keys of locks and of semaphores.
 const CONSUL_LOCKS: [i128; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
 
+/// The two names of the field in which `cairn export` records its prefix.
 const PREFIX: [&str; 2] = ["prefix", "prefix_base64"];
 
 /// A key in a file.
@@ -38,6 +39,7 @@ pub(super) struct Entry {
     pub(super) lease: i64,
     /// Whether the key belonged to a lock or an election.
     pub(super) is_lock: bool,
+    /// The line of the file on which the entry begins.
     pub(super) line: u64,
 }
 
@@ -51,6 +53,7 @@ pub(super) struct FileInfo {
     pub(super) has_values: bool,
     /// Whether the file states that its range has more keys than it lists.
     pub(super) is_partial: bool,
+    /// Remarks for the user about how the file was interpreted.
     pub(super) notes: BTreeSet<&'static str>,
 }
 
@@ -126,6 +129,8 @@ fn list(
         entry.and_then(&mut *visit).map_err(parse_error)
     })?;
     if format == Some(Format::Consul) && !evidence.has_own_field {
+        // The list may be from another format if a value is not base64-encoded text, or if all keys are valid
+        // base64 and one decodes to text.
         if let Some(line) = evidence.binary_value.or(evidence.encoded_key.filter(|_| !evidence.has_plain_key))
         {
             return Err(ParseError { line, why: AMBIGUOUS.into() });
@@ -160,6 +165,7 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<FileInfo, P
                     _ => Err(scanner.parse_error(format!("unknown field {name:?}; {EXPECTED}"))),
                 };
                 outer.insert(name.to_owned(), value?);
+                // An invalid prefix is reported here, while the line is known.
                 either(&outer, PREFIX).map(drop).map_err(|why| scanner.parse_error(why))
             })?;
             if !["keys", "kvs", "header"].into_iter().any(|name| outer.contains_key(name)) {

@@ -29,6 +29,7 @@ pub(super) struct Found {
     pub(super) lease: i64,
 }
 
+/// Sends these requests for the keys of the file `source`.
 pub(super) struct Probe<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) source: &'a Source,
@@ -86,8 +87,9 @@ impl Probe<'_> {
 
     /// Fails unless the members accept a request as large as the one that writes this key.
     pub(super) async fn check_size(&self, entry: &Entry, real: TxnRequest) -> Result<(), Failure> {
-        // The test request has the real operations, but never runs the write. A second read replaces the
-        // comparison, so that the size stays the same.
+        // The real transaction has a comparison, a write (`success`) and a read (`failure`). The test request
+        // puts the write into the branch that never runs. It has the read twice, instead of a read and the
+        // comparison, so that it is about as large.
         let request = |_: &[Entry]| TxnRequest {
             success: vec![real.failure.clone(); 2].concat(),
             ..never_run(real.success.clone())

@@ -1,4 +1,7 @@
 //! What `import` prints about its keys.
+//!
+//! The actions are shared with `undo`. In an import, `PutBack` creates a key, `AlreadyDone` means that it is
+//! unchanged, and `Expired` skips a key that had a lease in the file.
 
 use super::Decision;
 use crate::base::human;

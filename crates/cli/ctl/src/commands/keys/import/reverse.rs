@@ -19,6 +19,7 @@ pub(super) struct Reverse {
     revisions: Revisions,
     /// The deepest folder that contains all written keys.
     folder: Option<Bytes>,
+    /// Whether a written key has or had a lease, so that the undo needs `--include-leased`.
     has_leases: bool,
 }
 
@@ -60,6 +61,8 @@ impl Reverse {
                 self.revisions.add(gap);
             }
         }
+        // A remaining gap is another client's revision. `--only` then limits the undo to the import's own
+        // revisions.
         let has_gaps = !self.revisions.gaps(span).is_empty();
         let mut flags = Vec::from_iter(self.revisions.flag("only").filter(|_| has_gaps));
         flags.extend(self.has_leases.then(|| "--include-leased".to_owned()));
@@ -75,6 +78,7 @@ impl Reverse {
     }
 }
 
+/// The checksum of the differences under `prefix` between two revisions, as `undo --plan` expects it.
 async fn checksum(
     cluster: &Cluster,
     prefix: &Bytes,

@@ -9,7 +9,7 @@ use serde_json::Value;
 /// The bytes that are read at once.
 const CHUNK: u64 = 64 << 10;
 /// The most bytes in one item. A longer item is assumed to lack its closing bracket.
-const LONGEST: usize = 64 << 20;
+const MAX_ITEM_BYTES: usize = 64 << 20;
 
 const ZERO_BYTE: &str =
     "the file has a zero byte, as UTF-16 without a byte-order mark does; save the file as UTF-8";
@@ -21,12 +21,14 @@ pub(super) struct ParseError {
     pub(super) why: String,
 }
 
+/// Reads a JSON file token by token, in chunks.
 pub(super) struct Scanner<'a> {
     input: &'a mut dyn Read,
     /// The decoder for the input. It is `None` after the end of the input, or after the first invalid byte.
     decoder: Option<Decoder>,
     /// The current chunk, in UTF-8.
     text: Vec<u8>,
+    /// The position of the next byte in `text`.
     at: usize,
     /// The buffer for the text of one value.
     item: Vec<u8>,
@@ -35,6 +37,7 @@ pub(super) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(input: &'a mut dyn Read) -> Scanner<'a> {
+        // This decoder switches to UTF-16 if the file begins with a byte-order mark.
         let decoder = Some(encoding_rs::UTF_8.new_decoder());
         Scanner { input, decoder, text: Vec::new(), at: 0, item: Vec::new(), line: 1 }
     }
@@ -87,6 +90,7 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
+    /// Consumes `byte` if it comes next, and returns whether it did.
     fn accept(&mut self, byte: u8) -> Result<bool, ParseError> {
         let is_next = self.peek()? == Some(byte);
         self.at += usize::from(is_next);
@@ -106,8 +110,8 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// Calls `item` at each item between two brackets. A comma may follow the last one, as it does when a
-    /// line was deleted.
+    /// Calls `item` at each item between two brackets. A comma may follow the last one, as happens when a
+    /// user deletes the last entry's line from an export.
     pub(super) fn list(
         &mut self,
         [open, close]: [u8; 2],
@@ -129,7 +133,7 @@ impl<'a> Scanner<'a> {
         let mut extent = Extent::default();
         let mut bytes = std::mem::take(&mut self.item);
         bytes.clear();
-        while !extent.is_complete && bytes.len() < LONGEST && self.fill()? {
+        while !extent.is_complete && bytes.len() < MAX_ITEM_BYTES && self.fill()? {
             let rest = &self.text[self.at..];
             let length = extent.measure(rest);
             bytes.extend_from_slice(&rest[..length]);
@@ -152,6 +156,7 @@ impl<'a> Scanner<'a> {
             };
             ParseError { line: self.line + error.line().saturating_sub(1) as u64, why: why.to_owned() }
         })?;
+        // `serde_json` silently keeps only the last of two fields with the same name.
         if value.as_object().is_some_and(|fields| fields.len() < extent.fields) {
             return Err(self.parse_error("this entry has the same field twice"));
         }

@@ -19,14 +19,15 @@ use crate::base::human;
 use crate::commands::keys::meter::Meter;
 
 /// A copy below this size stays in memory, and needs no writable directory.
-const IN_MEMORY: usize = 16 << 20;
+const MAX_BYTES_IN_MEMORY: usize = 16 << 20;
 /// The most keys and bytes in a part, which is what is processed at a time. The number of keys is a multiple
-/// of the 127 in a default request.
+/// of 127, the number of keys in a request with the default `--max-txn-ops`.
 const PART_KEYS: usize = 32 * 127;
 const PART_BYTES: u64 = 4 << 20;
 /// The bytes of the copy that are written or read at once, and that share an allocation.
 const BLOCK: usize = 64 << 10;
 
+/// A checked import file. `name` is for messages, `copy` has the entries, and `count` is their number.
 pub(super) struct Source {
     name: String,
     copy: RefCell<SpooledTempFile>,
@@ -41,7 +42,7 @@ fn refusal(name: &str, line: u64, why: &str) -> Failure {
     Failure::from(format!("nothing was written: {name}, line {line}: {why}"))
 }
 
-fn no_copy(error: &io::Error) -> String {
+fn copy_error(error: &io::Error) -> String {
     format!(
         "cannot write a temporary file ({}); set TMPDIR to a writable directory with free space",
         go_compat::system_words(error)
@@ -52,6 +53,7 @@ fn is_separator(byte: &&u8) -> bool {
     b"/:".contains(byte)
 }
 
+/// Whether a prefix ends in the middle of a name, and not with punctuation such as a separator.
 fn ends_in_name(prefix: &[u8]) -> bool {
     prefix.last().is_some_and(|last| !last.is_ascii_punctuation())
 }
@@ -95,7 +97,7 @@ impl Source {
             "-" => ("standard input", Box::new(io::stdin())),
             _ => (path, Box::new(File::open(path).map_err(unreadable)?)),
         };
-        let mut copy = BufWriter::with_capacity(BLOCK, SpooledTempFile::new(IN_MEMORY));
+        let mut copy = BufWriter::with_capacity(BLOCK, SpooledTempFile::new(MAX_BYTES_IN_MEMORY));
         let mut meter = Meter::new("Reading");
         // To find duplicates, each key is represented by two hashes, because keys can be long.
         let hashers = [RandomState::new(), RandomState::new()];
@@ -108,10 +110,11 @@ impl Source {
             common.truncate(common.iter().zip(&key).take_while(|(one, other)| one == other).count());
             seen.push(hashed(&key, line));
             meter.show(seen.len(), None);
+            // A record in the copy has five 64-bit numbers, followed by the key and the value.
             let head = [key.len() as u64, value.len() as u64, lease.cast_unsigned(), is_lock.into(), line]
                 .map(u64::to_le_bytes);
             let record = [head.as_flattened(), &key[..], &value[..]];
-            record.into_iter().try_for_each(|bytes| copy.write_all(bytes)).map_err(|error| no_copy(&error))
+            record.into_iter().try_for_each(|bytes| copy.write_all(bytes)).map_err(|error| copy_error(&error))
         });
         let info = info.map_err(|parse_error| refusal(name, parse_error.line, &parse_error.why))?;
         if info.is_partial && !flags.is_set("partial") {
@@ -132,6 +135,8 @@ impl Source {
         };
         let common = common.unwrap_or_default();
         let to = with_separator(&from, to);
+        // Whether all keys have a slash right after the old prefix, so that the new names are well formed
+        // anyway.
         let is_folder = common.get(from.len()) == Some(&b'/');
         if !from.is_empty() && !to.is_empty() && !is_folder && from.ends_with(b"/") != to.ends_with(b"/") {
             let [from, to] = [&from, &to].map(|prefix| human::key(prefix));
@@ -148,7 +153,7 @@ impl Source {
             );
         }
         info.notes.iter().for_each(|note| eprintln!("Note: {note}."));
-        let copy = RefCell::new(copy.into_inner().map_err(|error| no_copy(error.error()))?);
+        let copy = RefCell::new(copy.into_inner().map_err(|error| copy_error(error.error()))?);
         // Two keys that differ only in a separator after the old prefix, as `a` and `/a` do, can get the same
         // new name.
         let keeps_separator = from.last().filter(is_separator).is_some_and(|last| to.last() == Some(last));

@@ -11,11 +11,14 @@ use crate::base::failure::Failure;
 use crate::base::human;
 use crate::writing::plan::Action;
 
-const TAKEN: &str =
+/// The advice if another Service has the address.
+const TAKEN_ADVICE: &str =
     "Delete the other Service first, or skip this Service with --exclude and create it with a new address.";
-const HIDDEN: &str = "Skip this Service with --exclude and create it again. Or add --force, and check for \
+/// The advice if encryption hides whether another Service has the address.
+const ENCRYPTED_ADVICE: &str = "Skip this Service with --exclude and create it again. Or add --force, and check for \
                       duplicate addresses in `kubectl get services -A`.";
 
+/// Adds a blocker to `found` for each Service among `objects` whose address is or may be in use.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
@@ -34,6 +37,7 @@ pub(super) async fn find(
     let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();
     for (folder, services) in by_folder {
         let mut holders = BTreeMap::new();
+        // The name of any Service that was written after `--to`, and of any such Service that is encrypted.
         let mut later = None;
         let mut later_encrypted = None;
         scan(undo.cluster, &folder, |other| {
@@ -56,17 +60,18 @@ pub(super) async fn find(
                     found.add(
                         &wanted.key,
                         format!("its {} now belongs to {holder}", human::one_line(&address)),
-                        TAKEN,
+                        TAKEN_ADVICE,
                     );
                 }
             }
+            // Addresses cannot be compared if either Service is encrypted.
             let suspect = if is_encrypted(&wanted.value) { &later } else { &later_encrypted };
             if let Some(other) = suspect {
                 let reason = format!(
                     "its address may now belong to a newer Service, such as {other}; encryption prevents \
                      checking that"
                 );
-                found.add(&wanted.key, reason, HIDDEN);
+                found.add(&wanted.key, reason, ENCRYPTED_ADVICE);
             }
         }
     }

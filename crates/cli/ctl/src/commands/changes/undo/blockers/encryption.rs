@@ -4,8 +4,9 @@
 //! The API server's encryption configuration is not in the store. But a rotation rewrites all objects before
 //! it drops an encryption key. So an encryption key counts as dropped if no existing object of the kind uses
 //! it, and one was written later with another key. If the kind has no objects, the key counts as dropped if a
-//! later object of any kind uses another key, since kinds can have keys of their own. Plain text counts as a
-//! key, because the provider `identity` can be dropped too.
+//! later object of any kind uses another key. That other kinds still use the same key proves nothing, because
+//! each kind can have its own list of keys. Plain text counts as a key, because the provider `identity` can
+//! be dropped too.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,7 @@ enum Usage {
     Used,
 }
 
+/// Adds a blocker to `found` for each of `objects` whose encryption key seems to be dropped.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
@@ -39,6 +41,8 @@ pub(super) async fn find(
     for Object { wanted, path, .. } in objects.iter().filter(|one| roots::is_object(&one.wanted.value)) {
         let key = encryption_key(&wanted.value);
         let mut usage = Usage::NoObjects;
+        // Search the objects of the same kind first. If there are none and the object is encrypted, search
+        // the whole root.
         for prefix in [path.folder()].into_iter().chain(key.map(|_| path.root.to_vec())) {
             let lookup = (prefix, key);
             usage = match known.get(&lookup) {
@@ -60,6 +64,8 @@ pub(super) async fn find(
     Ok(())
 }
 
+/// Checks whether the existing objects under `prefix` use the encryption `key`, which is `None` for plain
+/// text. With `only_other_keys`, only objects that are encrypted with another key count.
 async fn read_usage(
     cluster: &Cluster,
     prefix: &[u8],

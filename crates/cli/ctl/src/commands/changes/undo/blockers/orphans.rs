@@ -15,7 +15,8 @@ use crate::commands::changes::undo::history::History;
 use crate::connection::cluster::Cluster;
 use crate::reading::roots::{self, Versions as _};
 
-const OWNER: &str =
+/// The advice for an object whose owners are all deleted.
+const OWNER_ADVICE: &str =
     "Undo the deletion of its owner too: use --namespace with a --to from before the owner was deleted.";
 
 /// Adds a blocker to `found` for each restored object whose container or owners stay deleted.
@@ -27,6 +28,7 @@ pub(super) async fn find(
     let planned: BTreeSet<&[u8]> = objects.iter().map(|one| &one.wanted.key[..]).collect();
     let mut containers: BTreeMap<Container, Vec<_>> = BTreeMap::new();
     let mut owner_cache = BTreeMap::new();
+    // The objects that were deleted, as opposed to merely changed.
     let revived = Vec::from_iter(objects.iter().filter(|one| one.step.revives));
     // Objects whose paths differ only in the name have the same containers, which are looked up once for each
     // such group.
@@ -42,13 +44,13 @@ pub(super) async fn find(
     }
     for object in revived {
         if let Some(owner) = lost_owner(undo.cluster, object, &planned, &mut owner_cache).await? {
-            found.add(&object.wanted.key, deleted_with(&owner), OWNER);
+            found.add(&object.wanted.key, deleted_again_reason(&owner), OWNER_ADVICE);
         }
     }
     // A container that this undo restores, or makes active again, is not missing.
     containers.retain(|one, _| !planned.contains(&one.key()[..]) && !undo.stopped.contains(one));
     for (container, keys) in containers {
-        if let Some(reason) = absence(undo, &container).await? {
+        if let Some(reason) = unusable_reason(undo, &container).await? {
             let advice = format!("Undo that deletion first: {}", undo.command_for(&container));
             keys.into_iter().for_each(|key| found.add(key, reason.clone(), &advice));
         }
@@ -56,7 +58,7 @@ pub(super) async fn find(
     Ok(())
 }
 
-fn deleted_with(key: &[u8]) -> String {
+fn deleted_again_reason(key: &[u8]) -> String {
     format!(
         "will be deleted again, because it belongs to {}, which is deleted or being deleted",
         human::key(key)
@@ -64,14 +66,14 @@ fn deleted_with(key: &[u8]) -> String {
 }
 
 /// Returns the reason why a container cannot hold objects now: it is deleted, or being deleted.
-async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String>, Failure> {
+async fn unusable_reason(undo: &Undo<'_>, container: &Container) -> Result<Option<String>, Failure> {
     let key = container.key();
     let is_deleted = match undo.cluster.newest(&key, 0).await? {
         Some(newest) if !newest.deleted => {
             let deletion =
                 deletion_start::of_container(History::Cluster(undo.cluster), container, newest.revision)
                     .await?;
-            return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_with(&key)));
+            return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_again_reason(&key)));
         }
         Some(_) => true,
         // The cluster has no version of the container. An undo from a backup can reach back further than the
@@ -91,6 +93,8 @@ async fn lost_owner(
 ) -> Result<Option<Vec<u8>>, Failure> {
     let mut lost = None;
     for owner in kubernetes::metadata(&object.wanted.value).map_or(Vec::new(), |metadata| metadata.owners) {
+        // An owner reference shows neither the owner's plural name nor whether it is namespaced, so several
+        // keys are possible.
         let keys = object.path.keys_of(&owner);
         if keys.iter().any(|key| planned.contains(&key[..])) {
             return Ok(None);

@@ -13,14 +13,18 @@ use crate::base::human;
 use crate::commands::changes::undo::deletion_start::{self, Deletion};
 
 const MAY_BE_MARKED: &str = "is encrypted, and may have been marked for deletion";
-const EARLIER: &str = "Kubernetes deletes a marked object again. Run the undo with a --to before that \
+/// The advice for an object that may come back marked.
+const EARLIER_ADVICE: &str = "Kubernetes deletes a marked object again. Run the undo with a --to before that \
                        revision, and without --seen and --plan.";
 
+/// Adds a blocker to `found` for each of `objects` whose deletion the plan undoes only in part.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
     found: &mut Blockers,
 ) -> Result<(), Failure> {
+    // The containers that the plan restores. `undo.stopped` has the terminating ones that it makes active
+    // again, and a step `revives` a key that was deleted.
     let mut containers = undo.stopped.clone();
     let mut encrypted = Vec::new();
     for object in objects {
@@ -31,24 +35,33 @@ pub(super) async fn find(
         if !object.step.revives && !undo.stopped.contains(&container) {
             continue;
         }
-        if let Some(reason) = incomplete(undo, &container, object.wanted).await? {
+        if let Some(reason) = incomplete_reason(undo, &container, object.wanted).await? {
             let advice = format!("Undo the whole deletion: {}", undo.command_for(&container));
             found.add(&object.wanted.key, reason, &advice);
         }
         containers.insert(container);
     }
-    let mut by_end = BTreeMap::new();
+    // The encrypted objects that were probably marked at `--to`, by the revision that deleted them.
+    let mut by_deletion_revision = BTreeMap::new();
     for Object { wanted, path, .. } in encrypted {
         // If the plan also restores the object's container, whose deletion began after `--to`, then the
         // object was deleted with it, and was not marked at `--to`.
-        let is_explained = Container::around(path).iter().any(|one| containers.contains(one));
-        if !is_explained && let Some(end) = deletion_start::likely_end(undo.history(), path, wanted).await? {
-            by_end.insert(end, wanted);
+        let is_deleted_with_container = Container::around(path).iter().any(|one| containers.contains(one));
+        if !is_deleted_with_container
+            && let Some(end) = deletion_start::likely_end(undo.history(), path, wanted).await?
+        {
+            by_deletion_revision.insert(end, wanted);
         }
     }
-    for (end, wanted) in by_end {
+    for (end, wanted) in by_deletion_revision {
+        // Kubernetes deletes one key per revision. A deletion of several keys bypassed it, and so followed no
+        // mark.
         if !undo.history().is_bulk(end).await? {
-            found.add(&wanted.key, format!("{MAY_BE_MARKED} at revision {}", wanted.mod_revision), EARLIER);
+            found.add(
+                &wanted.key,
+                format!("{MAY_BE_MARKED} at revision {}", wanted.mod_revision),
+                EARLIER_ADVICE,
+            );
         }
     }
     Ok(())
@@ -56,7 +69,7 @@ pub(super) async fn find(
 
 /// Returns the reason why a container would not be restored completely. Objects that `--kind` or `--exclude`
 /// leave out do not count as missing.
-async fn incomplete(
+async fn incomplete_reason(
     undo: &Undo<'_>,
     container: &Container,
     wanted: &KeyValue,
@@ -65,14 +78,16 @@ async fn incomplete(
         return Ok((!undo.overwritten.contains(&wanted.key)).then(|| "stays marked for deletion".to_owned()));
     }
     let scope = &undo.scope;
-    let intact = match deletion_start::of_container(undo.history(), container, undo.to).await? {
+    // The last revision at which the container had all its objects. If it was not being deleted at `--to` and
+    // the undo covers its whole root, nothing can be missing.
+    let intact_revision = match deletion_start::of_container(undo.history(), container, undo.to).await? {
         Deletion::None if container.root.starts_with(&scope.prefix) => return Ok(None),
         Deletion::None => undo.to,
         Deletion::Began(revision) if !is_encrypted(&wanted.value) => revision - 1,
         _ => return Ok(Some(MAY_BE_MARKED.to_owned())),
     };
     let listed = |key: &Bytes| undo.steps.binary_search_by(|step| step.key.cmp(key)).is_ok();
-    let mut missing = undo.history().lost(container, intact, undo.current).await?;
+    let mut missing = undo.history().lost(container, intact_revision, undo.current).await?;
     missing.retain(|pair| {
         let is_spared = scope.path(pair).is_some_and(|path| path.is_lease() || path.is_event());
         !is_spared && scope.contains(&pair.key) && !listed(&pair.key)
