@@ -129,7 +129,7 @@ def main() -> None:
             except (OSError, RuntimeError, LookupError, ValueError, subprocess.SubprocessError) as error:
                 print(f"{name}: {error!r}", file=sys.stderr)
                 results = [(Measure(""), [[]], [])]
-                            failed |= any([] in [*references, ours] for _, references, ours in results)
+            failed |= any([] in [*references, ours] for _, references, ours in results)
             lines = "".join(f"| {label} | {' | '.join(cells(*result))} |\n" for result in results)
             print(f"{lines}{name} took {time.monotonic() - began:.0f} s", flush=True)
             before, old, after = split(options.page, heading)

@@ -63,6 +63,8 @@ pub(crate) enum Urgency {
     Needed,
     /// The job's schedule makes it due.
     Scheduled,
+    /// The job only makes restores faster.
+    Optional,
 }
 
 impl Urgency {
@@ -72,7 +74,7 @@ impl Urgency {
         let (first, longest) = match self {
             Urgency::Requested => (0, 0),
             Urgency::Needed => (5, 300),
-            Urgency::Scheduled => (600, 86_400),
+            Urgency::Scheduled | Urgency::Optional => (600, 86_400),
         };
         // 0 without an earlier attempt, and then 1, 4, 16 and so on.
         let factor = attempts.checked_sub(1).map_or(0, |further| 1 << (2 * further.min(8)));

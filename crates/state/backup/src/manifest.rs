@@ -243,12 +243,13 @@ impl Manifest {
         }
     }
 
-    /// Whether the increments occupy at least `least` bytes in the bucket, and at least as many as the full
-    /// backup.
+    /// Whether the increments have at least `least` bytes before compression, and occupy at least as many
+    /// bytes in the bucket as the full backup.
     pub(crate) fn has_outgrown_full(&self, least: u64) -> bool {
         let uploaded = |stored: &Option<Stored>, size| stored.as_ref().map_or(size, |stored| stored.size);
         let increments: u64 = self.log.iter().map(|part| uploaded(&part.stored, part.size)).sum();
-        increments >= least.max(uploaded(&self.full.stored, self.full.size))
+        increments >= uploaded(&self.full.stored, self.full.size)
+            && self.log.iter().map(|part| part.size).sum::<u64>() >= least
     }
 
     /// The last increment, if it reaches beyond the full backup.

@@ -124,6 +124,11 @@ pub trait Source: Send + Sync {
         async { Ok(None) }
     }
 
+    /// The bytes of the member's database that are in use, or 0 if they are unknown.
+    fn database_bytes(&self) -> u64 {
+        0
+    }
+
     /// Starts a snapshot of the member's state, for a full backup.
     fn take(&self) -> impl Future<Output = Result<PendingFull, Error>> + Send;
 

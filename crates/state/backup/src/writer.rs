@@ -176,6 +176,8 @@ struct TermState {
     confirmed_at: Duration,
     /// When the last regular full backup was made, or was due while nothing had changed.
     full_at: i64,
+    /// The time from which an extra full backup may shorten restores.
+    extras_from: Duration,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
     pruning: PruneSchedule,
@@ -647,7 +649,7 @@ impl<S: Source> Writer<'_, S> {
             return Some(Urgency::Scheduled);
         }
         if !self.plan.schedule.is_due(self.term_state.full_at, now) {
-            return self.is_replay_long().then_some(Urgency::Scheduled);
+            return self.wants_extra_full().then_some(Urgency::Optional);
         }
         // Copies of an unchanged state would push out backups that differ.
         let has_changed = self.source.moments().newest(now).index > manifest.full.index;
@@ -658,14 +660,22 @@ impl<S: Source> Writer<'_, S> {
         has_changed.then_some(Urgency::Scheduled)
     }
 
-    /// Whether a restore would replay more bytes of increments than the last full backup has, which takes
-    /// several times as long as reading that backup.
-    ///
-    /// An extra full backup then shortens the restore. The increments after each extra backup are at least as
-    /// large as it, except after the last one before a regular backup, so the uploads at most double.
-    fn is_replay_long(&self) -> bool {
-        let least = SHORT_REPLAY.saturating_mul(self.plan.increment_bytes as u64);
-        self.manifest().is_some_and(|manifest| manifest.has_outgrown_full(least))
+    /// Whether an extra full backup should shorten restores, because the increments have outgrown both the
+    /// last full backup and the database. Replaying them takes several times as long as reading a full
+    /// backup. The new backup is about as large as they are at most, so the uploads double at most.
+    fn wants_extra_full(&self) -> bool {
+        let source = self.source;
+        // A member of 0.8.0 records no flags. As the leader, it would count extra backups against the
+        // retention.
+        let all_know_extras = || {
+            let record = &source.cluster().get().backups;
+            source.member_ids().iter().all(|id| record.members.contains_key(id))
+        };
+        let least =
+            SHORT_REPLAY.saturating_mul(self.plan.increment_bytes as u64).max(source.database_bytes());
+        source.elapsed() >= self.term_state.extras_from
+            && self.manifest().is_some_and(|manifest| manifest.has_outgrown_full(least))
+            && all_know_extras()
     }
 
     /// Whether a member whose data were later found to have diverged may have written the newest full backup.
@@ -680,7 +690,17 @@ impl<S: Source> Writer<'_, S> {
         let waiting = std::mem::take(&mut self.control.state.lock().fulls);
         // A request may have arrived since the urgency was determined.
         let urgency = if waiting.is_empty() { urgency } else { Urgency::Requested };
+        let began = self.source.elapsed();
         let Some(uploaded) = self.upload_full(urgency).await.transpose() else { return };
+        if let (Err(error), Urgency::Optional) = (&uploaded, urgency) {
+            // No restore needs this backup, and a retry could take the space that increments need.
+            tracing::info!(%error, "cannot write an extra full backup; waiting for the next scheduled one");
+            self.term_state.extras_from = Duration::MAX;
+            return;
+        }
+        // On a slow link, increments get at least half of the time to themselves.
+        let now = self.source.elapsed();
+        self.term_state.extras_from = now + (now - began);
         self.term_state.fulls.record(&uploaded, self.source.elapsed(), LONGEST_BACKOFF);
         self.prune_after_failures(self.term_state.fulls.failures);
         let result = match uploaded {
@@ -717,11 +737,9 @@ impl<S: Source> Writer<'_, S> {
         let record = self.record_to_repeat();
         let term = self.term_state.term.unwrap_or_default();
         let is_extra = match urgency {
-            Urgency::Requested => false,
+            Urgency::Requested | Urgency::Scheduled => false,
             Urgency::Needed => self.is_full_suspect(),
-            Urgency::Scheduled => {
-                self.is_replay_long() && !self.plan.schedule.is_due(self.term_state.full_at, source.time())
-            }
+            Urgency::Optional => true,
         };
         let upload = async move {
             if let Some(change) = record {

@@ -377,6 +377,10 @@ impl Source for ThisMember {
         self.member.time_index()
     }
 
+    fn database_bytes(&self) -> u64 {
+        self.member.backend().size_in_use()
+    }
+
     fn logged(&self) -> u64 {
         self.reader.written()
     }

@@ -55,6 +55,18 @@ impl Scene {
         self.cluster.completed.lock().clone()
     }
 
+    /// Writes about 100 kB per minute to a database that stays smaller.
+    async fn overwrite_for(&self, seconds: u64) {
+        for _ in 0..seconds / 3 {
+            let put = PutRequest { key: "hot".into(), value: vec![1; 5_000].into(), ..Default::default() };
+            self.cluster.commit(InternalRaftRequest { put: Some(put), ..Default::default() });
+            let compaction = CompactionRequest { revision: self.cluster.last().revision, physical: false };
+            self.cluster.commit(InternalRaftRequest { compaction: Some(compaction), ..Default::default() });
+            self.cluster.finish_compaction();
+            sleep(Duration::from_secs(3)).await;
+        }
+    }
+
     /// Waits until the next attempt at a job has been recorded.
     async fn until_started(&self, job: &str) {
         let before = self.bucket.names("job").await;
@@ -214,25 +226,11 @@ fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention()
         let mut scene = Scene::new();
         scene.plan =
             Plan { schedule: Schedule::Every(INTERVAL as i64), retention: "2".parse().ok(), ..plan() };
-        let mut process = scene.lead(0);
-        // About 100 kB per minute to a database that stays smaller, and a new leader every five minutes.
-        for second in 1..=7 * INTERVAL / 2 {
-            if second % 3 == 0 {
-                let put =
-                    PutRequest { key: "hot".into(), value: vec![1; 5_000].into(), ..Default::default() };
-                scene.cluster.commit(InternalRaftRequest { put: Some(put), ..Default::default() });
-                let compaction =
-                    CompactionRequest { revision: scene.cluster.last().revision, physical: false };
-                scene
-                    .cluster
-                    .commit(InternalRaftRequest { compaction: Some(compaction), ..Default::default() });
-                scene.cluster.finish_compaction();
-            }
-            if second % 300 == 0 {
-                drop(process);
-                process = scene.lead((second / 300 % 3) as usize);
-            }
-            sleep(Duration::from_secs(1)).await;
+        (0..3).for_each(|member| scene.cluster.record_flags(member, &scene.archive, &scene.plan));
+        // The leader changes three times in each interval of the schedule.
+        for turn in 0..11 {
+            let _process = scene.lead(turn % 3);
+            scene.overwrite_for(INTERVAL / 3).await;
         }
         let catalog = Catalog::load(&scene.archive).await.unwrap();
         let [timeline] = &catalog.timelines()[..] else { panic!("one timeline") };
@@ -259,6 +257,31 @@ fn extra_full_backups_bound_the_replay_and_move_neither_schedule_nor_retention()
         let with_extras: u64 = manifests.iter().map(|one| one.full.size + replayed(one)).sum();
         let of_extras: u64 = extras().map(|one| one.full.size).sum();
         assert!(2 * of_extras <= with_extras, "{of_extras} of {with_extras} bytes");
+    });
+}
+
+#[test]
+fn extra_full_backups_wait_for_an_upgrade_and_are_not_retried() {
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan = Plan { schedule: Schedule::Every(86_400), ..plan() };
+        (0..2).for_each(|member| scene.cluster.record_flags(member, &scene.archive, &scene.plan));
+        let process = scene.lead(0);
+        let fulls = async || scene.bucket.names("full").await.len();
+        scene.overwrite_for(300).await;
+        assert_eq!(fulls().await, 1, "the third member may run 0.8.0");
+
+        scene.cluster.fail_full_backups();
+        scene.cluster.record_flags(2, &scene.archive, &scene.plan);
+        scene.overwrite_for(60).await;
+        assert_eq!(process.control.status().problem(), None);
+        scene.cluster.fails_fulls.store(false, Relaxed);
+        scene.overwrite_for(300).await;
+        assert_eq!(fulls().await, 1, "an extra backup has failed");
+
+        process.control.back_up().await.unwrap();
+        scene.overwrite_for(300).await;
+        assert!(fulls().await > 2);
     });
 }
 
