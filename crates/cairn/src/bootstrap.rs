@@ -26,7 +26,8 @@ pub(crate) struct Bootstrap {
     /// The cluster token. The IDs of the cluster and its members are derived from it, and from the names and
     /// URLs.
     pub(crate) token: String,
-    /// The host name that all peers' certificates contain; None if each contains its own.
+    /// The host name that every peer's certificate must contain. `None` if each certificate must contain the
+    /// host name of its own peer instead.
     pub(crate) server_name: Option<String>,
 }
 
@@ -87,8 +88,8 @@ fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) 
     }
 }
 
-/// Returns the `--join` settings and copies of the peer listeners, with which a machine without data responds
-/// to the other machines.
+/// Returns the `--join` settings, and copies of the peer listeners. A machine without data uses these
+/// listeners to respond to the other machines.
 pub(crate) fn join_settings(
     config: &Config,
     name: &str,
@@ -101,7 +102,8 @@ pub(crate) fn join_settings(
     let join_config = JoinConfig {
         name: name.to_owned(),
         addresses: url::strings(&config.join.addresses),
-        // The addresses that were written without a port, if the default port may be wrong for them.
+        // The addresses whose port is only a guess: they were written without a port, and this machine does
+        // not use the default port.
         guessed: url::strings(config.join.guessed(&config.listen_peer_urls, &config.advertise_peer_urls)),
         initial_member_count: config.join.cluster_size,
         token: config.member.cluster_token.clone(),
@@ -226,8 +228,8 @@ fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String
     Ok(Bootstrap { members: found, state, initial_cluster, token, server_name: None })
 }
 
-/// Runs a future that may wait for other members for days. SIGINT and SIGTERM cancel it with an error. They
-/// need handlers, because the first process of a container ignores signals that have none.
+/// Runs a future that may wait for other members for days. SIGINT and SIGTERM cancel it with an error. These
+/// signals need handlers, because the first process of a container ignores signals that have none.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> Result<T, String> {
     let to_message = |error| format!("cannot listen for signals: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread()

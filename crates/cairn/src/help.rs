@@ -1,4 +1,5 @@
-//! The output of `--help` and `--version`, and the table of flags in the documentation.
+//! The output of `--help` and `--version`. This module's tests also generate the documentation's table of
+//! flags.
 
 use std::fmt::Write;
 
@@ -32,15 +33,16 @@ const USAGE: &str = "Usage:
 /// The maximum width of `--help`.
 const WIDTH: usize = 80;
 
-/// The last part of the summary.
+/// The last part of the short help ([`summary`]).
 const MORE_HELP: &str = "
 More help:
   cairn COMMAND --help   The subcommands and flags of a command
   cairn --help | less    All commands, and all flags of the server
 ";
 
-/// The help for a command line. Only `-h` or `help` on a terminal prints the summary, because programs search
-/// the output of `--help`, and any output in a pipe, for flags.
+/// The help for a command line. `cairn -h` and `cairn help` on a terminal get the short [`summary`].
+/// `--help`, and any help that goes to a pipe, lists all flags, because programs search that output for
+/// flags.
 pub(crate) fn of(line: &Line, is_terminal: bool) -> String {
     let wants_all = line.arguments().iter().any(|word| word.contains("-help"));
     if line.program == Program::Cairn && is_terminal && !wants_all { summary() } else { full(line.program) }
@@ -57,7 +59,8 @@ fn summary() -> String {
     .to_owned();
     let paths = crate::tool::paths(Program::Cairn);
     for (number, group) in ctl::group::ALL.into_iter().enumerate() {
-        // Each path begins with the root, so `path[1]` is a top-level command.
+        // A path is the chain of commands from the root to one runnable command, so `path[1]` is a top-level
+        // command.
         let mut commands = Vec::from_iter(paths.iter().map(|path| path[1]).filter(|one| one.group == group));
         commands.dedup_by_key(|command| command.name());
         let _ = writeln!(text, "\n{group}:");
@@ -77,7 +80,7 @@ fn summary() -> String {
     text + MORE_HELP
 }
 
-/// The output of `--help`.
+/// The full help, which `--help` prints: all commands, and all flags of the server.
 pub(crate) fn full(program: Program) -> String {
     let mut text = USAGE.to_owned();
     let paths = crate::tool::paths(program);

@@ -21,8 +21,9 @@ use crate::{logging, repair, systemd};
 /// The delays before a step of the start is retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The longest pause between two checks while the start waits because of existing backups. Each check looks
-/// for an operator's decision, and for initial members that are running.
+/// The longest pause between two checks while existing backups keep this machine from creating an empty
+/// cluster. Each check looks for an operator's decision on how to start, and for other initial members that
+/// already run.
 const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A process between the opening of its ports and the start of its member.
@@ -80,7 +81,8 @@ impl server::Launcher for Launcher<'_> {
     }
 
     fn repair(&mut self, member: &mut server::Config) -> Result<StepResult, StartError> {
-        // The cluster to join with empty data, if it has granted the repair.
+        // `rejoin` asks the cluster for the repair, and closes the ports. If the repair is granted, `granted`
+        // has the members of the cluster, which this machine then joins without data.
         let granted = repair::rejoin(member, self.take_ports()).map_err(StartError::Cluster)?;
         self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
         let Some(cluster) = granted else { return Ok(StepResult::RepairBlocked) };
@@ -91,6 +93,8 @@ impl server::Launcher for Launcher<'_> {
         ))
     }
 
+    /// Tries once to restore the newest backup, and pauses after a failure. Returns `Some` only if there are
+    /// no backups.
     fn restore(&mut self, member: &server::Config) -> Result<Option<StepResult>, StartError> {
         let attempt = async {
             self.respond_to_probes(member)?;
@@ -109,6 +113,7 @@ impl server::Launcher for Launcher<'_> {
             }
             Ok::<_, String>(None)
         };
+        // `bootstrap::wait` blocks on a future until it completes, or until SIGINT or SIGTERM cancels it.
         bootstrap::wait(attempt).flatten().map_err(StartError::Cluster)
     }
 
@@ -171,8 +176,8 @@ impl server::Launcher for Launcher<'_> {
 fn adopt_cluster(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> StepResult {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
-        // A restore or a further check may still replace the new cluster, so the message does not announce
-        // one.
+        // If backups are configured, or the flags name an existing cluster, the start may still restore a
+        // backup or wait instead of creating a cluster. So the message does not announce a new cluster.
         ClusterState::New if member.backup.is_some() || config.member.cluster_state != state => {
             "found no cluster to join"
         }

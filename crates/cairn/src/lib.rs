@@ -72,12 +72,14 @@ use tool::invocation::{Action, Invocation};
 
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
-    let _log_is_written = logging::Finish;
+    // This guard flushes the log when `main` returns or panics.
+    let _flush_log_on_exit = logging::Finish;
     // In Cairn's container image, change to the working directory of etcd's image if the data are there.
     config::image::places::enter_working_dir();
     // Select a writable directory for temporary files.
     offline::temporary::choose();
-    // Keys, values and directories need not be UTF-8.
+    // Arguments such as keys, values and directories need not be UTF-8. `text::of` encodes any bytes as a
+    // string without loss.
     let words = Vec::from_iter(std::env::args_os().map(|word| go_compat::text::of(word.as_bytes())));
     let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
     // etcd's programs print bytes unescaped, even on a terminal.
@@ -107,8 +109,9 @@ fn acts_as_etcd(line: &Line, action: &Action) -> bool {
 fn start(line: &Line) -> ExitCode {
     let env = Vec::from_iter(std::env::vars_os().map(|(name, value)| {
         let name = name.to_string_lossy().into_owned();
-        // Only directories keep bytes that are not UTF-8. Other values are converted lossily as in release
-        // 0.7.0, so that a secret with such bytes stays the same.
+        // Only variables that name directories keep bytes that are not UTF-8. Other values are converted
+        // lossily, as release 0.7.0 did, so that a secret with such bytes has the same value as in that
+        // release.
         let value = if name.ends_with("_DIR") {
             go_compat::text::of(value.as_bytes())
         } else {
@@ -152,7 +155,8 @@ fn start(line: &Line) -> ExitCode {
     }
 }
 
-/// Logs why the process exits. As in etcd this goes to stderr, since other outputs may be invalid.
+/// Logs why the process refuses to start. As in etcd, the notes go to stderr, since the configured log
+/// outputs may be invalid.
 fn log_refusal(notes: &[Note]) {
     if notes.is_empty() {
         return;
@@ -187,9 +191,9 @@ fn set_failpoints() -> Result<(), String> {
     web::serve_failpoints(&address).map(drop).map_err(|error| format!("failpoints at {address}: {error}"))
 }
 
-/// Guesses the address at which other members reach this machine. It is the local address of the first route
-/// that exists: to a member that is given by IP address, the default route, or to a member that is given by
-/// name.
+/// Guesses the address at which other members reach this machine: the local address of the first network
+/// route that exists. The routes to the `members` that are IP addresses are tried first, then the default
+/// route, and then the routes to the `members` that are host names.
 fn default_host(members: &[&str]) -> Option<IpAddr> {
     // This address is reserved for documentation, so only the default route leads to it.
     const ELSEWHERE: &str = "192.0.2.1";

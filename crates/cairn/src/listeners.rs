@@ -11,7 +11,8 @@ use web::Listeners;
 use crate::logging;
 use crate::open_files;
 
-/// The ALPN protocols for clients, preferred first. gRPC needs h2, and peers use HTTP/1.1 alone.
+/// The ALPN protocols of a port that serves both gRPC and HTTP, preferred first. The next two constants are
+/// those of a port for gRPC alone, and of a peer port.
 const CLIENT_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 const GRPC_PROTOCOLS: [&str; 1] = ["h2"];
 const PEER_PROTOCOLS: [&str; 1] = ["http/1.1"];
@@ -21,11 +22,12 @@ pub(crate) struct Ports {
     pub(crate) listeners: Listeners,
     /// TLS for connections to other members.
     pub(crate) peer_tls: Client,
-    /// True if the common name in a client's certificate is its user.
+    /// True if the common name in a client's certificate counts as the client's user name.
     pub(crate) client_cert_auth: bool,
-    /// TLS for clients, if they need a certificate.
+    /// The TLS server of the client ports, if it requires clients to present a certificate.
     pub(crate) client_tls: Option<Server>,
-    /// The TLS servers whose certificates are monitored, each with its kind of port: `client` or `peer`.
+    /// The TLS servers whose certificates the member monitors, each with its kind of port: `client` or
+    /// `peer`.
     pub(crate) certificates: Vec<(&'static str, Server)>,
 }
 
@@ -61,6 +63,7 @@ impl Ports {
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             )
         };
+        // If HTTP has URLs of its own, the client URLs serve only gRPC.
         let protocols = if http.is_empty() { &CLIENT_PROTOCOLS[..] } else { &GRPC_PROTOCOLS };
         let client_server = server(&client, protocols, &config.listen_client_urls, missing_certificate)?;
         let http_server = server(&client, &CLIENT_PROTOCOLS, http, missing_certificate)?;
@@ -78,7 +81,7 @@ impl Ports {
             metrics: bind_for_clients(&config.listen_metrics_urls, &metrics_tls)?,
             peer: bind(config, &config.listen_peer_urls, peer_server.as_ref(), &limits.peers)?,
         };
-        // Members do not verify each other's self-signed certificates.
+        // A self-signed peer certificate is not monitored, because the other members do not verify it.
         let peer_server = peer_server.filter(|_| !peer.self_signed);
         let client_tls =
             client_server.clone().or_else(|| http_server.clone()).filter(|_| client.requires_client_cert());
@@ -229,7 +232,8 @@ fn listen(config: &Config, url: &Url, acceptor: Acceptor) -> Result<Listener, St
     }
     // `Config::new` has checked that the URL has an address.
     let address = url.socket_addr().ok_or_else(|| format!("cannot listen at {url}"))?;
-    // `0.0.0.0` includes IPv6, unless another flag has an IPv6 address with this port.
+    // A listener at `0.0.0.0` also accepts IPv6 connections, unless one of the listen URLs has a specific
+    // IPv6 address with the same port.
     let urls = [
         &config.listen_client_urls,
         &config.listen_client_http_urls,

@@ -46,7 +46,8 @@ pub(crate) const FATAL: &str = "fatal";
 /// The target of events for panics.
 pub(crate) const PANIC: &str = "panic";
 
-/// The maximum size of the queue for a slow reader, in bytes. Further lines are dropped.
+/// The maximum size of the lines that wait in the queue while an output is slow, in bytes. Further lines are
+/// dropped.
 const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The format to use. Without `--log-format`, it depends on whether the lines go to a terminal.
@@ -182,6 +183,7 @@ pub(crate) struct Finish;
 
 impl Drop for Finish {
     fn drop(&mut self) {
+        // The access log is separate from the server log, and is flushed first.
         access::drain();
         if let Some(log) = LOG.get() {
             log.queue.drain();
@@ -214,7 +216,8 @@ impl<S: Subscriber, F: Fn(String) + 'static> Layer<S> for ToLog<F> {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
-        // Remember the last wait that Cairn's own code has logged, for `/readyz` and systemd.
+        // Some of Cairn's own events state what a starting member waits for. `waiting` remembers the last
+        // such event, so that `/readyz` and systemd can show it.
         if !line::is_foreign(metadata.target()) {
             waiting::observe(event);
         }

@@ -4,9 +4,9 @@
 //! locks all pages in use, now and later. Pages that are reserved but never touched stay unlocked, since
 //! allocators reserve far more than they use.
 //!
-//! The allocator returns freed memory with `MADV_DONTNEED`, which fails for locked pages. They would count as
-//! used for ever, so one burst of requests would leave memory short until a restart. [`monitor`] therefore
-//! suspends the lock to return them.
+//! The allocator, mimalloc, returns freed memory to the system with `MADV_DONTNEED`, which fails for locked
+//! pages. Freed pages would count as used for ever, so one burst of requests would leave memory short until a
+//! restart. [`monitor`] therefore suspends the lock while the allocator returns the freed pages.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ const OWN_PAGE: usize = 1 << 20;
 const STEP: usize = 1 << 20;
 
 /// mimalloc returns memory to the system a second after it was freed, and only a part each time that it frees
-/// a page. So a page is freed [`PURGES`] times, at this interval.
+/// a page. So [`return_freed_memory`] allocates and frees a block of [`OWN_PAGE`] bytes [`PURGES`] times, at
+/// this interval.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 const PURGES: usize = 20;
 
@@ -49,7 +50,7 @@ pub(crate) fn lock() -> Result<(), String> {
         Err(error) => error,
     };
     let why = match error {
-        // Linux before 4.4 does not support MLOCK_ONFAULT.
+        // Linux before 4.4 does not support MCL_ONFAULT.
         Errno::INVAL => {
             "the kernel does not support MCL_ONFAULT; use Linux 4.4 or later, or remove the flag".to_owned()
         }
@@ -102,7 +103,8 @@ fn return_freed_memory() -> Result<(), Errno> {
 /// return a page only once after it was freed, and the earlier attempt has failed because of the lock.
 fn free_again(size: usize) {
     // The resident memory of the process, without mapped files. Blocks that reuse freed memory do not
-    // increase it.
+    // increase it. The loop allocates until that memory has grown by `STEP` plus the size of the list
+    // `blocks`, and allocates no more than about `before` bytes in total.
     let Some(before) = anonymous_bytes() else { return };
     let mut blocks = Vec::new();
     while blocks.len() * size < before

@@ -3,15 +3,16 @@
 //! **Problem.** An operator restores a cluster rarely, in a hurry, and often from the only remaining file. A
 //! restore must therefore never leave a partial data directory, or a member that fails at its start.
 //!
-//! **Idea.** No member exists before all checks have passed. A restore builds the member beside its
-//! destination, opens it as a start would, and renames it: see [`restore`]. Its source is one of these:
+//! **Idea.** The destination gets no member before all checks have passed. A restore builds the member's
+//! directory beside the destination, opens that directory as a start would, and renames it into place: see
+//! [`restore`]. The source of a restore is one of these:
 //!
 //! | source | ends in a SHA-256 | verification |
 //! |---|---|---|
 //! | `etcdctl snapshot save` | yes | checked |
 //! | a stopped member's `member/snap/db` | no | accepted with `--skip-hash-check`; every page and row is still checked |
 //! | a stopped member's `member/cairn.redb` | no | accepted; every page has a checksum |
-//! | scheduled backups | yes | checked while they are replayed into the store that the member gets |
+//! | scheduled backups | yes | checked while they are replayed into the new member's store |
 //!
 //! Errors have etcd's messages where scripts may parse them.
 

@@ -7,8 +7,9 @@ use admission::{Machine, MemoryLimit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tls::ConnectionLimit;
 
-/// The file descriptors that are reserved for connections from other members. That is six for each of eight
-/// peers, plus a margin, since a broken connection may still be open when its replacement arrives.
+/// The number of file descriptors that are reserved for connections from other members. Eight peers with six
+/// connections each need 48. The other 16 are a margin, since a broken connection may still be open when its
+/// replacement arrives.
 const FOR_PEERS: usize = 64;
 
 /// The limits of connections.

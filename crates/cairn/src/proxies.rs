@@ -42,12 +42,14 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
     }
     let to_message = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);
-    // The number of threads that serve requests on this machine.
+    // A *shard* is a thread that serves requests. Their number depends on the resources of this machine.
     let threads = machine.shards();
-    // A proxy with shards starts its own threads, so this runtime needs only one.
+    // The gRPC proxy starts its shards itself, so a single-threaded runtime is enough for it. The gateway
+    // runs on the threads of this runtime.
     let mut builder =
         if proxy.has_shards() { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     let runtime = builder.worker_threads(threads).enable_all().build().map_err(to_message)?;
+    // The most client connections that the limit of open files allows.
     let connections = open_files::for_clients(machine)?;
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(to_message)?;
@@ -70,6 +72,8 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
 /// The proxies as commands of `cairn`.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
     COMMANDS.iter().map(|proxy| {
+        // Each proxy is a family with the single subcommand `start`. `proxy.start` is the one-line help text
+        // of both. `Command::leaf` makes a command without subcommands, so `below` is added afterwards.
         let start = Command { usage: "start", short: proxy.start, flags: proxy.flags, ..Command::NONE };
         let family = Command::leaf(proxy.name, proxy.start, Run::Program);
         Command { group: group::ETCD, below: vec![start].leak(), ..family }

@@ -17,7 +17,8 @@ use crate::bootstrap::wait;
 use crate::listeners::Ports;
 use crate::logging;
 
-/// The variable that is set if standard input has the [`PIPES`] of the previous process.
+/// The environment variable that tells a restarted process to read the contents of [`PIPES`] from its
+/// standard input, as JSON.
 const PIPES_ON_STDIN: &str = "CAIRN_PIPES_ON_STDIN";
 
 /// The contents of pipes from which settings were read, as in `--cluster-secret-file=<(...)`. A pipe can be
@@ -58,7 +59,7 @@ pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<Ini
 /// Replaces this process with a new one that has the same arguments and the same PID. No damaged state in
 /// memory survives, and no service manager has to restart the process.
 pub(crate) fn restart_process() -> ExitCode {
-    // Flush the log, since `exec` runs no destructors.
+    // Dropping a `Finish` flushes the log. That must be done here, since `exec` runs no destructors.
     drop(logging::Finish);
     let error = match restart_command() {
         Ok(mut command) => command.exec(),
@@ -71,7 +72,7 @@ pub(crate) fn restart_process() -> ExitCode {
 
 /// The command that starts this program again, with the contents of [`PIPES`] on its standard input.
 fn restart_command() -> io::Result<Command> {
-    // This path also works after the file was replaced with that of another version.
+    // This path leads to the running program even after an upgrade has replaced its executable file.
     const SELF: &str = "/proc/self/exe";
     let program = if Path::new(SELF).exists() { SELF.into() } else { std::env::current_exe()? };
     let mut arguments = std::env::args_os();

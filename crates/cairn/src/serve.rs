@@ -28,7 +28,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// leader, inform the other members. etcd uses the same delay.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
-/// See [`server::Config::lone_start_delay`]. Peers dial every 100 ms.
+/// How long the only voter waits after a restart before it serves. If its data is an old disk image, members
+/// that were added since then can connect meanwhile, and so reveal that. Peers dial every 100 ms.
 const LONE_START_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs a member until a signal, an error or its removal from the cluster. The exit code is 0 unless it was
@@ -92,8 +93,9 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
     member.certificates = ports.certificates.clone();
-    // An unsafe private key, which its own signatures can reveal, prevents only a first start. A member with
-    // data starts and reports the key, since its cluster may need its vote.
+    // A private key is unsafe if its own signatures can reveal it. Such a key prevents a start only if the
+    // data directory has no member yet (`is_vacant`). A member with data starts and reports the key, since
+    // its cluster may need its vote.
     if let Some(why) = server::unsafe_keys(&member).pop_first().filter(|_| config.is_vacant) {
         return Err(why.into());
     }
@@ -112,7 +114,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
     let before_serving = || {
         drop(launcher);
-        // Signals are caught before the first response, since one may follow it at once.
+        // Signals are caught before the first response, since a script may send a signal as soon as it has
+        // that response.
         catch_signals()
     };
     let (handle, signals) =
@@ -288,13 +291,14 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         None
     });
     if let Some(error) = failure {
-        // An orderly stop would acknowledge writes that may not be durable.
+        // `begin_repair_of` returns true if the member is damaged and an automatic repair has begun.
         let repairs = server::begin_repair_of(member);
         match repairs {
             true => tracing::warn!(error, "restarting the member for an automatic repair of its data"),
             false => tracing::error!(error, "the member is exiting because of an error"),
         }
-        // Leave the member's threads running instead of stopping them in order.
+        // The member's threads are left running, because an orderly stop would acknowledge writes that may
+        // not be durable.
         handle.detach();
         return if repairs { repair::restart_process() } else { ExitCode::FAILURE };
     }

@@ -1,11 +1,11 @@
 //! Notifies the service manager: systemd's `Type=notify`.
 //!
 //! `NOTIFY_SOCKET` names a datagram socket, as a path or, after an `@`, in Linux's abstract namespace.
-//! `WATCHDOG=1` is never sent: it would show that the sending thread runs, not that clients are served.
-//! `/livez` and `/readyz` show that.
+//! `WATCHDOG=1` is never sent: it would only show that the sending thread runs. `/livez` and `/readyz` show
+//! whether clients are served.
 //!
-//! The protocol is a single datagram, so no library is used. `sd-notify` would block for ever if the manager
-//! does not read.
+//! The protocol is a single datagram, so no library is used. The crate `sd-notify` would block for ever if
+//! the manager does not read.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -19,8 +19,8 @@ use std::time::Duration;
 /// The timeout of a send, in case the manager does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether readiness was reported. The lock is held while a wait is reported, so that no such report follows
-/// `READY=1`.
+/// Whether readiness was reported. [`waiting`] holds the lock while it sends its status, so that no such
+/// status follows `READY=1`.
 static IS_READY: Mutex<bool> = Mutex::new(false);
 
 /// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so the send has a
@@ -39,7 +39,8 @@ pub(crate) fn ready() {
     *IS_READY.lock().unwrap_or_else(PoisonError::into_inner) = true;
     match notify("READY=1") {
         Ok(true) => {
-            // Clear the status in any case, since it may be from before the process restarted itself.
+            // Clear the status even if this process has set none: systemd may still show a status from before
+            // the process restarted itself.
             let _ = notify("STATUS=");
             tracing::info!("successfully notified init daemon");
         }

@@ -32,7 +32,8 @@ use line::{meant, unknown_word};
 
 /// Runs a command of a tree. Returns what is left to print.
 pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String, Failure> {
-    // This tree has `snapshot status` and `snapshot restore` under the name `etcdctl`, as in etcd 3.5.
+    // The tree `ETCDCTL_FILES` has `snapshot status` and `snapshot restore` under the name `etcdctl`, as in
+    // etcd 3.5.
     if std::ptr::eq(root, &*ETCDCTL_FILES) {
         let call = ctl::parse(root, line)?;
         eprintln!("Deprecated: Use `etcdutl {}` instead.", call.full_name());
@@ -49,8 +50,9 @@ pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String
         .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
 }
 
-/// Explains why the server has refused its arguments. If they look like a mistyped command, this suggests a
-/// command. Otherwise it calls `as_server`, which prints the server's own reason.
+/// Explains why the server has refused its arguments. If they look like a mistyped command, and the binary is
+/// not called as `etcd`, this reports an unknown command. Otherwise it calls `as_server`, which prints the
+/// server's own reason. In both cases it then suggests a similar command, if there is one.
 pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
     let is_etcd = line.program == Program::Etcd;
     let line = line.arguments();
@@ -82,7 +84,8 @@ fn single_file(call: &Call) -> Result<PathBuf, Failure> {
     }
 }
 
-/// The files of the member at `--data-dir`, which is required. `wal` may be empty.
+/// The files of the member at `--data-dir`, which is required. `wal` is the WAL directory, or empty for the
+/// default one.
 fn member_files(call: &Call, wal: &str) -> Result<datadir::DataDir, Failure> {
     required(call, &["data-dir"])?;
     let data = Some(call.flags.text("data-dir")).filter(|dir| !dir.is_empty());

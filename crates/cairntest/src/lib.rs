@@ -104,6 +104,7 @@ impl std::error::Error for Error {}
 #[derive(Debug)]
 pub struct Cluster {
     process: Process,
+    /// The status that the process printed when it became ready.
     ready: Status,
 }
 
@@ -173,8 +174,8 @@ impl Cluster {
         self.control("advance", &[("by", &format!("{}ns", by.as_nanos()))])
     }
 
-    /// Expires the lease of a key, or of the holder of the lock or election with this name. Other leases
-    /// stay.
+    /// Expires one lease. If `key` is a key, that is the key's lease. If `key` is the name of a lock or an
+    /// election, that is the lease of its holder.
     pub fn expire(&self, key: &str) -> Result<Status, Error> {
         self.control("expire", &[("key", key)])
     }
@@ -214,7 +215,8 @@ impl Cluster {
         self.control("cut-watches", &[])
     }
 
-    /// Ends all watch streams, and makes clients wait, except at the bypass endpoints.
+    /// Ends all watch streams, and makes clients wait until [`Cluster::release`]. The bypass endpoints are
+    /// not affected.
     pub fn hold(&self) -> Result<Status, Error> {
         self.control("hold", &[])
     }

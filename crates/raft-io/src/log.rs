@@ -20,8 +20,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// Opens the log in `directory`, and creates both if they do not exist. Also returns what is there, with
-    /// which [`raft::Raft::start`] begins.
+    /// Opens the log in `directory`, and creates both if they do not exist. Also returns the stored state,
+    /// which the caller passes to [`raft::Raft::start`].
     ///
     /// # Errors
     /// If another process uses the directory, or if the file is damaged before its last write.
@@ -40,7 +40,8 @@ impl Log {
         let damaged =
             |error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
         let (stored, whole) = Stored::decode(&bytes).map_err(damaged)?;
-        // A crash may have left the last write incomplete, so that part is removed.
+        // `whole` is the length of the complete writes. A crash may have left an incomplete write after them,
+        // which is removed.
         file.set_len(whole as u64)?;
         file.sync_all()?;
         sync_directory(directory)?;
@@ -48,10 +49,10 @@ impl Log {
         Ok((Log { path, file, entries, failed: false, _lock: lock }, stored))
     }
 
-    /// Writes a [`Persist`], which is durable when this returns.
+    /// Appends a [`Persist`] to the file, and syncs the file if its `must_sync` is set.
     ///
     /// # Errors
-    /// If the disk fails, now or before.
+    /// If the disk fails, or an earlier call has failed.
     pub fn write(&mut self, persist: &Persist) -> io::Result<()> {
         self.attempt(|log| {
             log.file.write_all(&persist.encode())?;
@@ -66,8 +67,8 @@ impl Log {
         self.entries
     }
 
-    /// Replaces the log up to a snapshot, which [`raft::Raft::snapshot`] makes. After a crash there is either
-    /// the old file or the new one.
+    /// Stores a snapshot from [`raft::Raft::snapshot`] in place of the entries that it covers. After a crash
+    /// there is either the old file or the new one.
     ///
     /// # Errors
     /// As [`Log::write`].

@@ -1,8 +1,8 @@
 //! Messages over TCP. Each member connects to each other one, and sends on its own connection only.
 //!
 //! ```text
-//! hello    "cairn-raft 1\n", cluster (8 bytes), sender (8), receiver (8), sender's address (4 and as many)
-//! response one byte: 1 if both belong to the same cluster, and this is the receiver
+//! hello    "cairn-raft 1\n", cluster (8 bytes), sender (8), receiver (8), length (4), sender's address
+//! response one byte: 1 if the hello names the responding member's cluster and ID, else 0
 //! then     messages, each after its length (4 bytes)
 //! ```
 
@@ -55,7 +55,7 @@ struct Link {
 pub enum Event {
     /// A message of another member.
     Received(Message),
-    /// Messages to this member were lost, and perhaps a snapshot.
+    /// Messages to the member `to` were lost.
     Lost {
         /// The receiver.
         to: NodeId,
@@ -66,8 +66,8 @@ pub enum Event {
     Stranger(Stranger),
 }
 
-/// A process that does not belong to this cluster: it was started with other initial members, or at the
-/// address of another member.
+/// A process with which a hello has failed. Either the two processes were started with different initial
+/// members, or the connection has reached a process with another ID than expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stranger {
     /// The ID of the process, as far as it is known.
@@ -110,9 +110,9 @@ impl Event {
 }
 
 impl Network {
-    /// Listens at `address`, and connects to the `initial_members`, which are the initial members and their
-    /// addresses. All members must be given the same list, also those that join later: a process with another
-    /// list is refused.
+    /// Listens at `address`, and connects to the `initial_members`, given by their IDs and addresses. All
+    /// members must be given the same list, also those that join later: a process with another list is
+    /// refused.
     ///
     /// `on_event` is called on other threads; it is best to put the event into a channel.
     ///
@@ -141,8 +141,8 @@ impl Network {
         Ok(Network { shared })
     }
 
-    /// Sets the address of a member that joins. It is enough to call this where the change is proposed: the
-    /// others learn the address when the new member connects to them.
+    /// Sets the address of a member that joins. It is enough to call this on the member that proposes the
+    /// configuration change: the others learn the address when the new member connects to them.
     pub fn add(&self, id: NodeId, address: &str) {
         self.shared.add(id, address);
     }

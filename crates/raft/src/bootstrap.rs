@@ -9,11 +9,12 @@ use crate::membership::{Change, ChangeKind, ConfChange, ConfChangeV2};
 use crate::types::{ConfState, Entry, EntryKind, HardState, Index, NodeId, Restored, Term};
 
 /// The first entries of a new cluster: one for each initial member, committed in term 1 before any election.
-/// `members` are their IDs, each with a context for the state machine. All of them must pass the same list in
-/// the same order; etcd orders it by ID.
+/// `members` are their IDs, each with a context for the state machine. Every initial member must pass the
+/// same list in the same order; etcd orders it by ID.
 ///
 /// The entries must be on the disk before [`crate::Raft::new`] gets them: no [`crate::Persist`] will contain
-/// them, and the member could not restart. [`crate::Raft::start`] takes care of that by itself.
+/// them, so otherwise the member could not restart. A caller of [`crate::Raft::start`] need not write them
+/// itself.
 pub fn bootstrap(members: &[(NodeId, Arc<[u8]>)]) -> (HardState, Vec<Entry>) {
     let entries = (1..).zip(members).map(|(index, (node, context))| {
         let change = Change { kind: ChangeKind::AddNode, node: *node };
@@ -38,8 +39,9 @@ pub fn cluster_id(initial_members: &[(NodeId, Arc<[u8]>)]) -> u64 {
 }
 
 /// Makes `me` the only member of its cluster, as etcd's `--force-new-cluster` does. Drops all entries that
-/// are not committed, and appends, as committed, changes that make `me` a voter if it is none, and remove all
-/// other members. `context` is for the state machine, and is used only if `me` has to be added.
+/// are not committed. Then appends committed changes: one that makes `me` a voter if it is not one, and one
+/// that removes each other member. `context` is for the state machine, and is used only if `me` has to be
+/// added.
 ///
 /// Returns the new entries. They must be durable, together with the new hard state in `restored`, before the
 /// member starts. `restored.snapshot.conf_state` is the configuration at `restored.applied`, as always.
@@ -64,7 +66,7 @@ pub fn force_new_cluster(me: NodeId, context: &Arc<[u8]>, restored: &mut Restore
     let term = hard_state.term.max(entries.last().map_or(snapshot.term, |entry| entry.term));
     let mut index = commit;
     let mut appended = Vec::new();
-    // An empty change leaves the joint configuration, which must come before any other change.
+    // A joint configuration must end before any other change is made. An empty change ends it.
     if conf_state.is_joint() {
         index = index.next();
         let kind = EntryKind::ConfChangeV2;
@@ -128,7 +130,7 @@ mod tests {
         assert_eq!((first.change.node, &first.context[..]), (NodeId(3), &b"{}"[..]));
     }
 
-    /// No learner, no member of a change that was still to be applied, and nothing uncommitted stays.
+    /// Learners are removed too, even one whose addition was committed but not yet applied.
     #[test]
     fn a_forced_new_cluster_removes_all_others_and_drops_uncommitted_entries() {
         let (_, mut entries) = bootstrap(&[1, 2, 3].map(|id| (NodeId(id), Arc::default())));

@@ -17,19 +17,19 @@ pub struct Config {
     /// cut off does not depose the leader when it returns (thesis §9.6).
     pub pre_vote: bool,
     /// CheckQuorum: a leader without responses from a quorum for an election timeout steps down, and a member
-    /// that has had contact to a leader within one refuses to vote (thesis §6.2, §4.2.3).
+    /// that has heard from a leader within the last election timeout refuses to vote (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
     /// If set, a member without any entry is sent a snapshot, even if the leader has the whole log. Such a
     /// member is joining an existing cluster, since initial members begin with the first entries. The old
     /// entries may have a format that the joining member cannot apply.
     pub snapshot_for_joiners: bool,
-    /// Every member starts with the first configuration in [`crate::Restored`], at index 0, and no entry
-    /// contains it. For tests and simulations. Without this, a start with voters at index 0 is refused, since
-    /// a member that joins with them could elect itself.
+    /// If set, every member is given the cluster's initial configuration in [`crate::Restored`], at index 0,
+    /// and no log entry contains that configuration. For tests and simulations. If not set, a start with
+    /// voters at index 0 is refused, since a joining member that starts with such voters could elect itself.
     pub static_bootstrap: bool,
-    /// The seed of all random numbers. Every start of every member needs another one: besides randomizing
-    /// election timeouts, it distinguishes the reads that this process forwards from those of the previous
-    /// process.
+    /// The seed of all random numbers. Every start of every member needs a different seed: besides
+    /// randomizing election timeouts, it distinguishes the reads that this process forwards from those of the
+    /// previous process.
     pub seed: u64,
     /// The limits on memory and message sizes.
     pub limits: Limits,
@@ -61,8 +61,8 @@ pub struct Limits {
     /// change enters its log. No member checks it when the change is applied, since members with different
     /// limits must still reach the same configuration.
     pub learners: usize,
-    /// A snapshot without a report or an acknowledgement for this many ticks counts as lost, and is sent
-    /// again.
+    /// A snapshot counts as lost, and is sent again, if for this many ticks the caller has not called
+    /// [`crate::Raft::report_snapshot`] and the follower has not acknowledged it.
     pub snapshot_ticks: u64,
 }
 
@@ -70,8 +70,8 @@ impl Config {
     /// The settings of a member in production: those of [`Config::new`], with a seed that is drawn at random.
     ///
     /// Call [`crate::Raft::tick`] every 100 milliseconds, or ten times as often if all members are in one
-    /// building. An election timeout of ten ticks must be several times as long as a message takes there and
-    /// back, with a write to the disk.
+    /// building. The election timeout of ten ticks must be several times as long as a round trip between two
+    /// members plus a write to the disk.
     pub fn member(id: NodeId) -> Config {
         // The standard library's only source of random numbers.
         Config::new(id, RandomState::new().hash_one(id))

@@ -8,13 +8,14 @@ use std::fmt;
 /// The reason why a member cannot start with its settings and its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The configuration contradicts itself.
+    /// The membership configuration is invalid.
     Membership(MembershipError),
-    /// A limit or a timer is unusable.
+    /// A setting in [`Config`] is invalid: the member ID, a timer or a limit.
     Config(&'static str),
-    /// The configuration at index 0 has voters, which no entry can have named.
+    /// The membership configuration has members although no entry is applied. Members are added by entries,
+    /// so it must be empty at index 0.
     VotersAtZero,
-    /// The entry at `index` is not the one that must follow.
+    /// The indexes of the log's entries are not consecutive.
     Gap {
         /// The index that was expected.
         index: Index,
@@ -34,7 +35,7 @@ pub enum Error {
         /// The index that it should contain.
         needed: Index,
     },
-    /// The state machine has not applied all entries before the log's first.
+    /// Entries are missing between the applied index and the first entry of the log.
     Missing {
         /// The index before the first entry of the log.
         begin: Index,
@@ -110,7 +111,8 @@ pub(crate) fn check_config(config: &Config) -> Result<(), Error> {
     }
 }
 
-/// The log's last index and term, if it has no gaps and its terms do not fall.
+/// Checks that `entries` have no gaps and that their terms never decrease. `begin` and `begin_term` belong to
+/// the entry before the first. Returns the log's last index and term.
 pub(crate) fn check_log(entries: &[Entry], begin: Index, begin_term: Term) -> Result<(Index, Term), Error> {
     let mut last = begin;
     let mut last_term = begin_term;

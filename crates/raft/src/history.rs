@@ -6,8 +6,8 @@
 //! with data. In a correct cluster these are the same in all logs that have them.
 //!
 //! The leader appends its history to the context of its heartbeats, until the follower has echoed the current
-//! version. A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd echoes
-//! the context unread.
+//! version. A follower stops if its own history contradicts the leader's: see [`crate::Recovery::Diverged`].
+//! A follower that runs etcd echoes the context without reading it.
 
 use crate::types::{Entry, Index, Term};
 use std::collections::VecDeque;
@@ -18,9 +18,10 @@ const MAX_RUNS: usize = 30;
 /// A summary of the last terms of a log: see [`crate::Raft::compare_logs`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// One run per term, oldest first. The first run may have begun before its recorded index, so it is not
-    /// sent.
+    /// One run per term, oldest first. The term of the first run may have begun before that run's `first`
+    /// index, so heartbeats omit the first run.
     runs: VecDeque<Run>,
+    /// The index of the last entry that the history covers.
     last: Index,
     /// Grows with each change of `runs`.
     version: u64,
@@ -37,6 +38,7 @@ pub(crate) struct Terms {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) term: Term,
+    /// The index of the term's first entry.
     pub(crate) first: Index,
     /// The number of entries without data at the start of the term.
     pub(crate) empty: u64,
@@ -87,7 +89,8 @@ impl History {
         self.version += 1;
     }
 
-    /// Makes the history end with this entry. If it does not have the entry, it begins there.
+    /// Makes the history end with the entry at `index` and `term`. If the history does not have that entry,
+    /// it is replaced by one that has only that entry.
     pub(crate) fn end_at(&mut self, index: Index, term: Term) {
         self.truncate(index.next());
         let has_entry = self.last == index && self.runs.back().is_some_and(|run| run.term == term);
@@ -118,9 +121,9 @@ impl History {
         (echoed != self.version).then(|| Terms { version: self.version, runs: runs.collect() })
     }
 
-    /// True if the history in the context of a leader's heartbeat proves that its log differs from this one,
-    /// which is committed up to `commit`. The heartbeat may be old, and this log may have entries that the
-    /// leader will replace.
+    /// True if `terms`, from a leader's heartbeat, prove that the leader's log has diverged from this
+    /// member's log, which is committed up to `commit`. Two harmless differences prove nothing: the heartbeat
+    /// may be old, and this log may have uncommitted entries that the leader will replace.
     pub(crate) fn contradicts(&self, terms: &Terms, commit: Index) -> bool {
         let Some(oldest) = self.runs.front() else { return false };
         terms.runs.iter().any(|theirs| {

@@ -11,7 +11,7 @@
 //!         raft.propose(vec![Proposal::command(1, "hello")]);
 //!     }
 //!     while let Some(ready) = raft.ready() {
-//!         // `ready.messages` go to other members; here are none.
+//!         // `ready.messages` go to the other members. This cluster has none.
 //!         if let Some(persist) = ready.persist {
 //!             // `persist.encode()` goes to the disk.
 //!             raft.persisted(persist.id);
@@ -23,9 +23,9 @@
 //! # Ok::<(), raft::Error>(())
 //! ```
 //!
-//! Begin with [`guide`], which continues this example with a disk of 40 lines, a restart, and a map on three
-//! machines. Test your own program with [`testing`]. The crate `cairn-raft-io` has a file for the log and TCP
-//! for the messages.
+//! Begin with [`guide`], which continues this example with a storage of 40 lines of code, a restart, and a
+//! key-value map that is replicated on three machines. Test your own program with [`testing`]. The crate
+//! `cairn-raft-io` has a file for the log and TCP for the messages.
 //!
 //! # The problem
 //!
@@ -38,8 +38,8 @@
 //!
 //! Each term has at most one leader, elected by a majority. Each member votes once in a term, and only for a
 //! candidate whose log is at least as complete as its own. Only the leader appends entries, and followers
-//! make their logs equal to its log. An entry is committed when it is durable on a majority *and* the leader
-//! has an entry of its own term there or after it; then every later leader has it.
+//! make their logs equal to its log. An entry is committed when it, or a later entry, is of the leader's own
+//! term *and* durable on a majority. Every later leader then has the entry.
 //!
 //! # A value that the caller drives
 //!
@@ -66,10 +66,13 @@
 //! | the leader counting itself | its own write is durable: a lone voter commits only durable entries |
 //! | applying an entry | it is committed, and durable here |
 //!
-//! Raft itself holds back the messages that have to wait; its code calls them *promises*. Entries of a
-//! durable write count as durable unless they were replaced meanwhile.
+//! Raft itself holds back the messages that have to wait; its code calls them *promises*. When a write is
+//! reported as durable, its entries count as durable, except those that a newer leader has overwritten since
+//! the write began.
 //!
-//! Three members; 1 leads term 2. `x` is durable, `o` is on its way to the disk:
+//! In this example, member 1 leads term 2, and all entries are of that term. `x` is a durable entry, and `o`
+//! is on its way to the disk. The column `matched` has each member's last durable index, and the last column
+//! explains what the leader may commit:
 //!
 //! ```text
 //!            index   5  6  7  8        matched   may commit
@@ -94,7 +97,8 @@
 //! timeout, and if no leadership was transferred in this term. Instead, all waiting reads share one round of
 //! heartbeats, a *read round*.
 //!
-//! Commands: entries are bytes, except for configuration changes, which [`membership`] decodes.
+//! The meaning of commands is also left to the caller: entries are opaque bytes, except for configuration
+//! changes, which [`membership`] decodes.
 //!
 //! # Reading the source
 //!
@@ -137,7 +141,7 @@ mod timing;
 mod types;
 
 pub use bootstrap::{bootstrap, cluster_id};
-#[doc(hidden)] // They are in `etcd`.
+#[doc(hidden)] // They are documented in the module `etcd`.
 pub use bootstrap::{conf_state_after, force_new_cluster};
 pub use config::{Config, Limits};
 pub use error::Error;

@@ -8,16 +8,18 @@
 //!                          stable ^              ^ issued
 //! ```
 //!
-//! Entries up to `handed` were returned to the state machine. Entries up to `issued` were returned to be
-//! written, and those up to `stable` are durable.
+//! Entries up to `handed` were given to the state machine, which may still be applying them. Entries up to
+//! `issued` were given to the caller to be written, and those up to `stable` are durable. The *catch-up*
+//! entries are applied already, and stay in memory for followers that are a little behind.
 //!
-//! These invariants are asserted at every [`Log::check`]: `applied <= handed <= min(commit, stable)`,
+//! These invariants are asserted at every [`Log::check`]: `applied <= handed <= commit`,
 //! `commit <= last`, `stable <= issued <= last`, and, unless a snapshot waits to be installed,
-//! `begin <= applied`.
+//! `begin <= applied` and `handed <= stable`.
 //!
 //! Writes are numbered, and become durable in order. `upto` of a write is the last entry that is durable with
 //! it. If entries are replaced, `upto` of every write under way falls to the entry before them. So a write
-//! that ends after its entries were replaced, even by equal ones, makes nothing durable.
+//! that ends after its entries were replaced does not make their replacements count as durable, even if they
+//! are equal.
 
 use crate::history::History;
 use crate::planted;
@@ -25,7 +27,7 @@ use crate::ready::Persist;
 use crate::types::{Entry, HardState, Index, PersistId, Snapshot, SnapshotMeta, Term};
 use std::collections::VecDeque;
 
-/// The part of the applied log that is kept for followers that are a little behind.
+/// The limits on the part of the applied log that stays in memory for followers that are a little behind.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CatchUp {
     pub(crate) entries: u64,
@@ -74,7 +76,7 @@ impl Writes {
         self.durable
     }
 
-    /// The ID of the last pending write that needs a sync.
+    /// The ID of the last pending write that needs a sync. Despite the name, that sync has not completed yet.
     pub(crate) fn last_synced(&self) -> Option<PersistId> {
         self.pending.iter().rfind(|write| write.must_sync).map(|write| write.id)
     }
@@ -158,7 +160,8 @@ impl Log {
         self.catch_up.entries = entries;
     }
 
-    /// Continues the history of the log on disk.
+    /// Starts to maintain `history`, the summary of the terms in the log on disk, and adds the entries in
+    /// memory to it.
     pub(crate) fn keep_history(&mut self, mut history: History) {
         history.end_at(self.begin.0, self.begin.1);
         self.entries.iter().for_each(|entry| history.push(entry));
@@ -277,7 +280,7 @@ impl Log {
         self.entries.range(range).map(|e| e.data.len()).sum()
     }
 
-    /// Appends an entry of this leader.
+    /// Appends one entry, which must directly follow the last one.
     pub(crate) fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last().next(), "appended entry leaves a gap");
         assert!(
@@ -439,8 +442,8 @@ impl Log {
         let must_sync = has_new_vote_or_term || !entries.is_empty() || snapshot.is_some();
         // The commit index alone is only a hint for the next start. It is written with the next entries, or
         // at the next tick.
-        let wanted = must_sync || must_write_commit && hard_state != issued;
-        if !wanted {
+        let needs_write = must_sync || must_write_commit && hard_state != issued;
+        if !needs_write {
             return None;
         }
         let id = self.writes.next;
@@ -488,8 +491,8 @@ impl Log {
         Some(snapshot)
     }
 
-    /// The next batch to apply: committed entries that are durable here. None while more than `max_held`
-    /// bytes are not applied.
+    /// The next batch to apply: committed entries that are durable here. `max_batch` limits its bytes. The
+    /// batch is empty while the state machine holds at least `max_held` bytes that it has not applied.
     pub(crate) fn take_committed(&mut self, max_batch: usize, max_held: usize) -> Vec<Entry> {
         // Planted: apply-before-durable.
         let durable = if planted::is("apply-before-durable") { self.last() } else { self.writes.stable };

@@ -13,12 +13,12 @@ use std::sync::Arc;
 impl Raft {
     /// Starts a member, for the first time or again, with what is on its disk.
     ///
-    /// `initial_members` are the initial members of the cluster. Give all members the same list at each
-    /// start, also those that join later: a member that is not in it waits until it is added. The list counts
-    /// only while the disk is empty.
+    /// `initial_members` are the initial members of the cluster. At each start, give the same list to all
+    /// members, including members that join later. A member that is not in the list waits until it is added
+    /// to the cluster. The list is used only while the disk is empty.
     ///
     /// The state machine starts empty. If there is a snapshot, the first [`Raft::ready`] returns it in
-    /// [`Ready::install`](crate::Ready::install), and the entries behind it are applied again. A state
+    /// [`Ready::install`](crate::Ready::install), and the entries after it are applied again. A state
     /// machine with a disk of its own starts with [`Raft::new`].
     ///
     /// # Errors
@@ -35,9 +35,11 @@ impl Raft {
         let snapshot = stored.snapshot.clone();
         let meta = snapshot.as_ref().map(|snapshot| snapshot.meta.clone()).unwrap_or_default();
         let mut raft = Raft::new(config, stored.restore_at(meta.index, meta.conf_state))?;
+        // `started` records that `Raft::start` created this member, and not `Raft::new` alone.
         raft.state.started = true;
         if is_initial_member {
-            // The first write has the first entries, so that no program can forget them.
+            // The entries that name the initial members go into the first `Persist`, so that the caller
+            // cannot forget to store them.
             raft.state.log.write_first_entries();
         }
         if let Some(snapshot) = snapshot {
@@ -78,19 +80,21 @@ impl Raft {
     }
 
     /// Reports that the state machine has applied the log up to `index`. Configuration changes up to there
-    /// must have been given to [`Raft::apply_conf_change`] before. A snapshot is reported before any entry
-    /// after it is applied.
+    /// must have been given to [`Raft::apply_conf_change`] before. After installing a snapshot, report its
+    /// index here before applying any later entry.
     ///
     /// # Panics
-    /// If [`Ready`](crate::Ready) has not had this entry yet, or if configuration changes were not given to
-    /// [`Raft::apply_conf_change`].
+    /// If [`Ready`](crate::Ready) has not returned the entry at `index` yet, or if configuration changes were
+    /// not given to [`Raft::apply_conf_change`].
     pub fn applied(&mut self, index: Index) {
         let changes = self.state.log.conf_changes_to(index);
         // Whether the caller has skipped `apply_conf_change`. A member that `Raft::start` created must pass
         // on every change.
         let has_skipped_change = match self.state.started {
             true => changes > self.state.changes_given,
-            // A state machine may refuse a change, but not those that name the first members.
+            // With `Raft::new`, the state machine may skip changes, except those that name the initial
+            // members. Those were skipped if there are still no voters, unless `static_bootstrap` keeps the
+            // initial members out of the log.
             false => {
                 changes > 0 && self.state.membership.voters.is_empty() && !self.state.config.static_bootstrap
             }

@@ -7,7 +7,7 @@
 use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 use std::sync::Arc;
 
-/// Bytes that the receiver returns unread.
+/// Bytes in a request that the receiver echoes unchanged in its response.
 pub type Context = Arc<[u8]>;
 
 /// One message between two members.
@@ -60,7 +60,8 @@ pub enum Body {
     PreVote(VoteRequest),
     /// `MsgPreVoteResp`.
     PreVoteResponse(VoteReply),
-    /// `MsgSnap`: the leader replaces the state of a follower that needs entries which it no longer has.
+    /// `MsgSnap`: the leader replaces the state of a follower that needs entries which the leader's log no
+    /// longer has.
     Snapshot(Snapshot),
     /// `MsgHeartbeat`: the leader shows that it is there.
     Heartbeat {
@@ -110,7 +111,7 @@ pub struct VoteRequest {
     /// raftpb `logTerm`.
     pub last_term: Term,
     /// raftpb `context` = `CampaignTransfer`: the leader has requested this election, so members vote
-    /// although they have had contact to it lately.
+    /// although they have heard from that leader lately.
     pub transfer: bool,
 }
 
@@ -125,7 +126,7 @@ pub struct VoteReply {
     pub reject: bool,
     /// raftpb `index`: the refuser's commit index; zero if unknown.
     pub commit: Index,
-    /// raftpb `logTerm`: the term of the entry there.
+    /// raftpb `logTerm`: the term of the entry at `commit`.
     pub commit_term: Term,
 }
 

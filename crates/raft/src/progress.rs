@@ -10,8 +10,8 @@
 //!
 //! `matched < next` always, and within a term `matched` goes back only if the member reports lost entries.
 //!
-//! An append without a response may be lost, or only slow. So entries are not sent again on suspicion: an
-//! empty append follows them, and its response shows whether they have arrived.
+//! An append without a response may be lost, or only slow. So a leader that suspects a loss does not resend
+//! the entries at once. It sends an empty append after them, whose response shows whether they have arrived.
 
 use crate::message::Body;
 use crate::shortcuts::Announced;
@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 /// How appends are sent to a follower.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
-    /// One append at a time: a response or a heartbeat's response allows the next.
+    /// One append at a time. The next append waits for a response to the previous append or to a heartbeat.
     Probe {
         /// True while the next append must wait for a response.
         waiting: bool,
@@ -34,7 +34,8 @@ pub(crate) enum Flow {
     /// Without waiting for responses, as much as the window holds.
     Replicate {
         window: Window,
-        /// Entries that were sent seem to be lost: an empty append finds out.
+        /// True if entries that were sent seem to be lost, so that an empty append must be sent to check
+        /// that.
         check_lost: bool,
     },
     /// No appends are sent while a snapshot is being made or sent.
@@ -50,7 +51,7 @@ pub(crate) enum Flow {
 /// steps that double, and then bisects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Search {
-    /// The follower has no higher term before `next`.
+    /// The highest term that the follower's entries before `next` can have.
     term: Term,
     /// The lower bound: this entry's term is at most `term`, or the disk has dropped the entry.
     low: Index,
@@ -122,7 +123,7 @@ pub(crate) struct Progress {
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
     /// True if a loss was already suspected in this heartbeat interval. This limits the checks to one per
-    /// interval, since reads cause any number of further heartbeats.
+    /// interval, since read rounds can cause any number of further heartbeats within it.
     pub(crate) suspected: bool,
 }
 
@@ -161,7 +162,7 @@ impl Progress {
                 self.replicate();
                 true
             }
-            // The log in memory has all that follows, whatever the snapshot's index is.
+            // The log in memory has all entries after `matched`, so the snapshot is no longer needed.
             Flow::Snapshot { .. } if is_new && self.matched >= log_begin => {
                 self.replicate();
                 true
@@ -179,8 +180,9 @@ impl Progress {
         }
     }
 
-    /// Handles the rejection of an append after `prev`. `hint` may match, unless its term is above `term`,
-    /// which is 0 if unknown. Returns false if the rejection is outdated.
+    /// Handles the rejection of an append whose previous entry was `prev`. `hint` is the last index at which
+    /// the follower's log may match. A leader's entry with a term above `term` cannot match there or earlier;
+    /// `term` is 0 if the follower has not reported it. Returns false if the rejection is outdated.
     pub(crate) fn reject(&mut self, prev: Index, hint: Index, term: Term) -> bool {
         match self.flow {
             Flow::Replicate { .. } if prev > self.matched => {
@@ -213,8 +215,8 @@ impl Progress {
     pub(crate) fn narrow(&mut self, term: Option<Term>) -> bool {
         let index = self.next_read();
         if let Flow::Probe { search: Some(search), .. } = &mut self.flow {
-            // Planted: probe-entry-by-entry. The term there is still too high to match, so the search goes
-            // further back. Otherwise this is a new lower bound.
+            // Planted: probe-entry-by-entry. If the term at `index` is still too high to match, the search
+            // goes further back. Otherwise `index` is the new lower bound.
             if index > search.low && term > Some(search.term) && !crate::planted::is("probe-entry-by-entry") {
                 (self.next, search.step) = (index, search.step.saturating_mul(2).max(1));
             } else {

@@ -21,7 +21,8 @@ pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The largest number that a majority of `voters` has reached, `u64::MAX` if there are none.
+/// The largest number that a majority of `voters` has reached, or `u64::MAX` without voters. `by` returns the
+/// number that one voter has reached, such as its log index.
 pub fn reached(voters: &[NodeId], by: impl Fn(NodeId) -> u64) -> u64 {
     // Clusters are small: up to this size no allocation is needed.
     const SMALL: usize = 16;

@@ -66,8 +66,9 @@ impl Raft {
         // The incarnation is a random number that distinguishes this process's forwarded reads from those of
         // the previous process. The state on disk is mixed in, so that it usually differs even if the seed is
         // the same.
-        let place = [hard_state.term.0, hard_state.commit.0, last.0, last_term.0, applied.0];
-        let incarnation = place.iter().fold(rng.next(), |sum, number| Rng::new(sum ^ number).next());
+        let stored_numbers = [hard_state.term.0, hard_state.commit.0, last.0, last_term.0, applied.0];
+        let incarnation = stored_numbers.iter().fold(rng.next(), |sum, number| Rng::new(sum ^ number).next());
+        // How much of the log stays in memory for followers that are behind.
         let keep = CatchUp { entries: config.limits.catch_up_entries, bytes: config.limits.catch_up_bytes };
         let term = hard_state.term;
         let begin = (snapshot.index, snapshot.term);
@@ -137,12 +138,13 @@ impl Raft {
     ///
     /// Messages may be lost and delayed, and overtake each other. They may also arrive twice, with one
     /// exception: a proposal that a follower forwards ([`Body::Propose`]) is appended as often as it arrives.
-    /// So do not send a message again, or forward none ([`Raft::forward_proposals`]), or give each command a
-    /// number by which the state machine recognises it.
+    /// So do one of three things: never send a message twice, turn off the forwarding of proposals
+    /// ([`Raft::forward_proposals`]), or give each command a number by which the state machine recognises a
+    /// duplicate.
     ///
     /// If a leader contradicts what is committed here, it belongs to another cluster, or its voters have lost
-    /// entries. This member does not follow it ([`Raft::disputed_leader`]). If a quorum does, this member
-    /// takes no further part, and [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
+    /// entries. This member does not follow it ([`Raft::disputed_leader`]). If a quorum follows that leader,
+    /// this member takes no further part, and [`Raft::recovery`] returns [`crate::Recovery::Diverged`].
     pub fn step(&mut self, message: Message) {
         if message.to != self.state.config.id || message.from == NodeId(0) {
             return;
@@ -186,8 +188,9 @@ impl Raft {
             && !matches!(self.role, Role::Leader(_))
             && self.state.log.matches(reply.commit, reply.commit_term)
         {
-            // A refusal's commit index is valid in any term, and may be what this member needs to win. A
-            // leader ignores it: it commits only by counting acknowledgements.
+            // A response that rejects a vote carries the voter's commit index. That index is valid in any
+            // term, and this member may need it to win an election. A leader ignores the index, because a
+            // leader commits only by counting acknowledgements.
             self.state.log.commit_to(reply.commit);
         }
         if message.term > self.state.term && !self.role.enter_term(&mut self.state, &message) {
@@ -267,8 +270,8 @@ impl Raft {
         }
     }
 
-    /// True if a configuration change would enter the log too. A leader accepts none while another one is not
-    /// applied.
+    /// True if a configuration change would enter the log too. A leader accepts no configuration change until
+    /// it has applied the previous one.
     pub fn takes_conf_changes(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => leader.pending_conf <= self.state.log.applied(),
@@ -420,6 +423,7 @@ impl Raft {
             return None;
         }
         self.state.dirty = false;
+        // If this member leads, `lead` starts and ends read rounds, and sends each member what is new.
         self.role.lead(&mut self.state);
         if let Role::Follower(follower) = &mut self.role {
             follower.release_reads(&mut self.state);
@@ -456,8 +460,8 @@ impl Raft {
     }
 
     /// The index that [`Raft::read_index`] would return at once, because this member leads as the only voter.
-    /// A caller that has applied it can read without a round. Ask again before handling each [`Ready`], since
-    /// that may reveal a later commit.
+    /// A caller that has applied the log up to that index can read without a read round. Call this again
+    /// before handling each [`Ready`], since a `Ready` may reveal a later commit.
     pub fn local_read_index(&self) -> Option<Index> {
         let State { membership, config, log, term, .. } = &self.state;
         let leads_alone = matches!(self.role, Role::Leader(_))

@@ -1,10 +1,10 @@
 //! Reads that wait for a read index.
 //!
 //! A leader may respond to a read with its commit index once it knows that no other leader could have
-//! committed anything before the read arrived: a quorum must respond to a heartbeat that was sent after it
-//! (thesis §6.4). All waiting reads share one such round. Rounds are numbered, and numbers are never used
-//! again, so a late response confirms the rounds up to its own and none after it. Rounds overlap, so no read
-//! waits for the round of another. Every heartbeat repeats the newest round until it is confirmed.
+//! committed anything before the read arrived: a quorum must respond to a heartbeat that was sent after the
+//! read arrived (thesis §6.4). All waiting reads share one such round. Rounds are numbered, and numbers are
+//! never used again, so a late response confirms the rounds up to its own and none after it. Rounds overlap,
+//! so no read waits for the round of another. Every heartbeat repeats the newest round until it is confirmed.
 //!
 //! A new leader does not know the commit index until the first entry of its term is committed. Reads wait for
 //! that.
@@ -40,7 +40,8 @@ pub(crate) struct ReadQueue {
 }
 
 impl ReadQueue {
-    /// An empty queue. `newest` is the number of the last round of the queue before it.
+    /// An empty queue for at most `limit` reads. `newest` is the number of the last round of this member's
+    /// previous queue, so that no number is used twice.
     pub(crate) fn new(newest: u64, limit: usize) -> ReadQueue {
         ReadQueue { waiting: Vec::new(), rounds: VecDeque::new(), newest, held: 0, limit }
     }
@@ -60,8 +61,8 @@ impl ReadQueue {
         !self.waiting.is_empty()
     }
 
-    /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of those
-    /// that do.
+    /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of the
+    /// waiting reads.
     pub(crate) fn start_round(&mut self, index: Index) -> u64 {
         self.newest += 1;
         let requesters = std::mem::take(&mut self.waiting);
@@ -84,11 +85,15 @@ impl ReadQueue {
         (!self.rounds.is_empty()).then_some(self.newest)
     }
 
-    /// Completes the rounds up to `number`, which a quorum has confirmed. A round's index may be above
-    /// `commit`, since followers can commit announced entries by themselves (`shortcuts.rs`). Such a round
-    /// waits until `commit` reaches its index, because a reader with an uncommitted index could wait for an
-    /// entry that the next leader lacks. The round need not wait if `none_was_ahead` returns true for its
-    /// number: no follower had committed beyond `commit` when it began, so `commit` is its read index.
+    /// Completes the rounds up to `number`, which a quorum has confirmed. `commit` is the leader's commit
+    /// index.
+    ///
+    /// Followers can commit announced entries by themselves (`shortcuts.rs`). A round's index covers such
+    /// entries, and so may be above `commit`. Such a round waits until `commit` reaches its index, because a
+    /// reader with an uncommitted index could wait for an entry that the next leader lacks.
+    ///
+    /// The round need not wait if `none_was_ahead` returns true for its number. No follower had then
+    /// committed beyond `commit` when the round began, so `commit` serves as its read index.
     pub(crate) fn confirm(
         &mut self,
         number: u64,

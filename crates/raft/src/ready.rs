@@ -1,5 +1,6 @@
-//! The output of a Raft. Everything in it may be done at once: what depends on a write comes after
-//! [`crate::Raft::persisted`] was called for it.
+//! [`Ready`], the output of a Raft. The caller need not wait for its write before handling the rest. Any
+//! output that depends on a write comes in a later `Ready`, after [`crate::Raft::persisted`] was called for
+//! that write.
 
 use crate::membership::ConfChangeV2;
 use crate::message::Message;
@@ -9,8 +10,8 @@ use std::sync::Arc;
 
 /// Everything to be done since the last call of [`crate::Raft::ready`].
 ///
-/// Messages may leave before `persist` is written. Votes and acknowledgements are true only when a write is
-/// durable: raft keeps them, and they are among the `messages` of a later `Ready`, after
+/// Messages may leave before `persist` is written. Votes and acknowledgements promise that a write is
+/// durable, so Raft holds them back. They are among the `messages` of a later `Ready`, after
 /// [`crate::Raft::persisted`].
 #[derive(Debug, Default)]
 pub struct Ready {
@@ -33,8 +34,8 @@ pub struct Ready {
     /// outcome is unknown.
     pub dropped: Vec<(u64, DropReason)>,
     /// Reads of the log on disk, for members that need entries which are no longer in memory: respond to each
-    /// with [`crate::Raft::provide_log`]. Always empty after [`crate::Raft::start`], where such members get a
-    /// snapshot.
+    /// with [`crate::Raft::provide_log`]. A Raft that was created with [`crate::Raft::start`] never requests
+    /// such reads, and sends those members a snapshot instead.
     pub log_reads: Vec<LogRead>,
     /// Members that need a snapshot: respond to each with [`crate::Raft::provide_snapshot`].
     pub snapshots_wanted: Vec<NodeId>,
@@ -46,7 +47,7 @@ pub struct Ready {
 }
 
 /// One write to the log on disk. [`Persist::encode`] gives its bytes, and [`crate::Stored::decode`] reads
-/// them again: a file to which all writes are appended is a complete disk.
+/// them again. So one file to which all writes are appended is all the storage that a Raft needs.
 ///
 /// Call [`crate::Raft::persisted`] for every write, in order; one call may stand for several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +59,8 @@ pub struct Persist {
     /// New entries. If the log has an entry at the index of the first one, that entry and all after it are
     /// replaced.
     pub entries: Vec<Entry>,
-    /// Replaces the whole log, also the entries behind its index, before `entries` are written.
+    /// A snapshot that replaces the whole log, including the entries after the snapshot's index. It is
+    /// written before `entries`.
     pub snapshot: Option<Snapshot>,
     /// Whether this write must be synced before [`crate::Raft::persisted`] is called. If not, it has only a
     /// newer commit index, which may be lost in a crash.
@@ -73,7 +75,7 @@ pub struct Persist {
 pub struct LogRead {
     /// The member that needs the entries. Each member has at most one such read at a time.
     pub to: NodeId,
-    /// The entries after this one are needed, and the term of this one.
+    /// The response needs the term of the entry at this index, and the entries after it.
     pub after: Index,
     /// The last entry that may be in the response.
     pub upto: Index,
@@ -90,8 +92,8 @@ pub struct Proposal {
     pub kind: EntryKind,
     /// The payload.
     pub data: Arc<[u8]>,
-    /// If set, only this member may append it, and only as the leader of this term. It is never forwarded:
-    /// another leader may have newer information.
+    /// If set, only this member may append the proposal, and only as the leader of this term. Such a proposal
+    /// is never forwarded, because another leader may have newer information than the proposal was based on.
     pub only_in: Option<Term>,
 }
 
@@ -126,8 +128,8 @@ pub enum DropReason {
     ConfChangeInvalid,
     /// The configuration would have more than [`crate::Limits::learners`].
     TooManyLearners,
-    /// This member does not lead in the term that the proposal is bound to, or does not lead and forwards no
-    /// proposals ([`crate::Raft::forward_proposals`]).
+    /// This member is not the leader of the term in [`Proposal::only_in`]. This is also the reason if the
+    /// member is not the leader and forwarding is turned off ([`crate::Raft::forward_proposals`]).
     OtherTerm,
 }
 

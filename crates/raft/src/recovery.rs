@@ -18,12 +18,13 @@
 //! Once all have reported, the newest of these logs has every committed entry that any disk still has. The
 //! member then votes as if that log were its own, until it has caught up with it.
 //!
-//! If such a member votes before it learns of its loss, a leader can be elected that lacks committed entries.
-//! A member with the disk of another cluster can have the same effect. A conflict with committed entries does
-//! not show which side is wrong, so the majority decides. The member *disputes* that leader: it does not
-//! follow it or vote for it, continues with the other members, and sends it the request of step 1. Only a
-//! leader whose log a quorum shares can respond. If it does, the member cannot recover, because it may have
-//! applied its own conflicting entries: see [`Recovery::Diverged`].
+//! If a member that has lost entries votes before it learns of its loss, a leader can be elected that lacks
+//! committed entries. A member with the disk of another cluster can have the same effect. A conflict with
+//! committed entries does not show which side is wrong, so the majority decides. A member whose committed
+//! entries conflict with a leader's log *disputes* that leader: it does not follow it or vote for it,
+//! continues with the other members, and sends it the request of step 1. Only a leader whose log a quorum
+//! shares can respond. If the leader responds, the member cannot recover, because it may have applied its own
+//! conflicting entries: see [`Recovery::Diverged`].
 
 use std::collections::BTreeMap;
 
@@ -37,11 +38,12 @@ use crate::role::{Leader, Role};
 use crate::state::State;
 use crate::types::{ConfState, Entry, Index, NodeId, Term};
 
-/// After this many recovery requests that the leader has confirmed without sending the entries again, it is
-/// assumed to be an etcd member.
+/// After this many recovery requests that the leader has confirmed without sending the entries again, the
+/// leader is assumed to be an etcd member.
 const MAX_ATTEMPTS: u32 = 10;
 
-/// The election timeouts for which a disputed leader gets no vote. By then its disk may have been replaced.
+/// For how many election timeouts after its last heartbeat a disputed leader gets no vote. The refusal ends
+/// because that leader's disk may have been replaced by then.
 const DISPUTE_TIMEOUTS: u64 = 10;
 
 /// The state of a member that has lost entries: see [`Raft::recovery`].
@@ -63,8 +65,9 @@ pub enum Recovery {
 #[derive(Debug)]
 pub(crate) struct Recovering {
     step: Step,
+    /// How many recovery requests a leader has confirmed: see [`MAX_ATTEMPTS`].
     attempts: u32,
-    /// By voter: its term, and the end of its log.
+    /// The responses to the log end query, by voter: its term, and the end of its log.
     reports: BTreeMap<NodeId, (Term, End)>,
 }
 
@@ -74,7 +77,7 @@ impl Recovering {
     }
 }
 
-/// The last entry of a log. A newer log has a greater one.
+/// The term and the index of a log's last entry. A newer log has a greater `End`.
 type End = (Term, Index);
 
 #[derive(Debug)]
@@ -146,9 +149,9 @@ impl Raft {
     /// that a term had two leaders. That can follow from a disk that was rolled back, and ends in
     /// [`Recovery::Diverged`].
     ///
-    /// Call it before the first message, on all members. `history` has the entries on disk, also applied
-    /// ones: a term is compared only if the entry before it is known. Commands must be unique, for example by
-    /// a request ID.
+    /// Call it before the first message, on all members. `history` must cover the entries on disk, including
+    /// applied ones, because a term's entries are compared only if the entry before that term is known.
+    /// Commands must be unique, for example by a request ID.
     pub fn compare_logs(&mut self, history: History) {
         self.state.log.keep_history(history);
     }
@@ -319,7 +322,8 @@ impl Leader {
     ) -> bool {
         let Some(progress) = self.progress.get_mut(&from) else { return true };
         progress.forget_matched();
-        // Of two voters, one is no quorum. But no other leader can have been elected without this member's
+        // With two voters, the leader alone is no quorum, so no read round could succeed without the
+        // recovering member. None is needed: another leader could have been elected only with this leader's
         // vote.
         let voters = &state.membership.voters;
         let is_pair = voters.len() == 2 && voters.contains(&state.config.id) && !state.membership.is_joint();
@@ -333,15 +337,18 @@ impl Leader {
 }
 
 impl State {
-    /// True if the sender claims to lead this term or a later one, and its log lacks an entry that is
-    /// committed here, or has other entries in a term of this log.
+    /// True if the sender claims to lead this term or a later one, and its log conflicts with this member's.
+    /// The logs conflict if the sender lacks an entry that is committed here, or if they have different
+    /// entries of the same term.
     pub(crate) fn conflicts_with_committed(&self, message: &Message) -> bool {
         if message.term < self.term || message.term.0 - self.term.0 > TERM_LEAP {
             return false;
         }
         let commit = self.log.commit();
         let Some(commit_term) = self.log.term(commit) else { return false };
-        // Terms never fall along a log, which also decides for entries that are no longer in memory.
+        // Terms never fall along a log. So an entry after the commit index conflicts if its term is below
+        // `commit_term`. A committed entry that is no longer in memory conflicts if the sender's term for it
+        // is above `commit_term`.
         let conflicts = |index: Index, term: Term| match self.log.term(index) {
             _ if term == Term(0) || commit_term == Term(0) => false,
             _ if index > commit => term < commit_term,
@@ -349,7 +356,8 @@ impl State {
             None => term > commit_term,
         };
         let history = self.log.history();
-        // The entries of term 1 may be those that each of the first members has written itself.
+        // Entries of term 1 are not compared. Each of the first members may have written them itself, so
+        // their data can differ.
         let differs =
             |entry: &Entry| history.is_some() && entry.term > Term(1) && self.log.has_other_data(entry);
         match &message.body {
@@ -368,7 +376,8 @@ impl State {
         }
     }
 
-    /// Asks the leader to compare the logs again, without waiting for a response.
+    /// Makes the leader find out again where this member's log matches its own, by sending it a recovery
+    /// request. This member does not begin a recovery, and does not wait for the response.
     pub(crate) fn request_probe(&mut self, leader: NodeId) {
         let request = self.new_recovery_request();
         self.send_recovery_request(leader, &ReadContext::Recovery(request));
@@ -390,6 +399,7 @@ impl State {
 
     /// A request number that no earlier process of this member is likely to have used.
     fn new_recovery_request(&mut self) -> u64 {
+        // The counter is shared with forwarded reads. `incarnation` is a random number of this process.
         self.last_forwarded += 1;
         self.incarnation.wrapping_add(self.last_forwarded)
     }

@@ -20,9 +20,9 @@ pub(crate) const TERM_LEAP: u64 = 1 << 32;
 /// all, and investigate those that repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// The sender is not a member, and responds to a request, requests votes, or claims to lead while another
-    /// leader is active. Harmless. A member that was just removed or added may cause it. If it persists, a
-    /// member was removed while it was down, and does not know that: stop its process.
+    /// The sender is not a member. Its message is a response, a request for votes, or a claim to lead while
+    /// another leader is active. Harmless. A member that was just removed or added may cause it. If it
+    /// persists, a member was removed while it was down, and does not know that: stop its process.
     UnknownSender,
     /// An index or a term that is not below [`crate::NUMBER_LIMIT`]. Harmless, but no member sends it: find
     /// out who does.
@@ -32,15 +32,15 @@ pub enum Refusal {
     DistantTerm,
     /// Entries that do not follow each other. Handle it like [`Refusal::Number`].
     Entries,
-    /// The sender claims to lead the term of another leader, or its log conflicts with committed entries. It
-    /// belongs to another cluster, or a disk was lost and its member voted twice: stop one of them.
-    /// [`crate::cluster_id`] keeps clusters apart.
+    /// The sender claims to lead the term of another leader, or its log conflicts with committed entries.
+    /// Either the sender belongs to another cluster, or a disk was lost and its member voted twice. Stop one
+    /// of the two leaders. [`crate::cluster_id`] keeps clusters apart.
     SecondLeader,
     /// The sender acknowledges what this leader has not sent. Handle it like [`Refusal::SecondLeader`].
     NeverSent,
-    /// A leader commits entries that this member has acknowledged and does not have: the disk of this member
-    /// was lost or rolled back. Or a copy of this member has acknowledged them. It stops voting and begins a
-    /// [`crate::Raft::recovery`].
+    /// A leader commits entries that this member has acknowledged and does not have. Either the disk of this
+    /// member was lost or rolled back, or a copy of this member has sent the acknowledgements. This member
+    /// stops voting and begins a [`crate::Raft::recovery`].
     LostEntries,
 }
 
@@ -87,8 +87,9 @@ impl Role {
         if speaks_for_leader && *term == state.term && self.follows_another(*from) {
             return Some(Refusal::SecondLeader);
         }
-        // The receiver may not know a member that was added lately. Such a leader is followed as soon as the
-        // leader before it has been silent for an election timeout.
+        // An unknown sender that claims to lead a later term is refused, but only while a known leader is
+        // active. The sender may be a new member whose addition this member has not applied yet. So it is
+        // followed once the known leader has been silent for an election timeout.
         if speaks_for_leader
             && *term > state.term
             && self.is_led_by_member(state)
@@ -124,8 +125,8 @@ impl Role {
     }
 }
 
-/// All indexes and terms in a message, except for its own term and those of its entries. The entries are
-/// checked against `prev_index` and the message's term instead.
+/// All indexes and terms in a message, except for the message's term and the indexes and terms of its
+/// entries. The entries are checked against `prev_index` and the message's term instead.
 fn numbers(body: &Body) -> impl Iterator<Item = u64> {
     let (indexes, terms) = match body {
         Body::Append { prev_index, prev_term, commit, .. } => ([*prev_index, *commit], *prev_term),

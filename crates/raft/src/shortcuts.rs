@@ -27,7 +27,7 @@ impl Raft {
         self.state.shortcuts = on;
     }
 
-    /// True if this member follows, and counts itself towards a quorum with its leader.
+    /// True if this member is a follower that uses the shortcuts, and it and its leader alone are a quorum.
     pub fn completes_quorum(&self) -> bool {
         let Role::Follower(Follower { leader: Some(leader), .. }) = self.role else { return false };
         self.state.counts_itself() && self.state.is_quorum_with(leader)
@@ -36,8 +36,8 @@ impl Raft {
 
 impl Body {
     /// The index up to which the leader has synced its log, if this message announces that: see
-    /// [`Raft::use_quorum_shortcuts`]. A later announcement replaces it, and so does a commit index that is
-    /// as high.
+    /// [`Raft::use_quorum_shortcuts`]. The message is obsolete after a later announcement, or after a message
+    /// whose commit index is at least the announced index.
     pub fn announced(&self) -> Option<Index> {
         let Body::Heartbeat { context, .. } = self else { return None };
         let HeartbeatContext::Announcement(index) = HeartbeatContext::decode(context) else { return None };
@@ -50,16 +50,18 @@ impl Body {
 pub(crate) struct Announced {
     /// The index in the last announcement to this follower.
     pub(crate) index: Index,
-    /// Set when the follower echoes an announcement, which shows that it ignores them, and cleared when it
-    /// sends a read with a confirmation. Such a follower does not report how far it has synced, so each
-    /// announcement to it would make read rounds wait for the commit.
+    /// Whether the follower ignores announcements. It is set when the follower responds to one as to an
+    /// ordinary heartbeat, and cleared when it sends a read with a confirmation. An ignoring follower does
+    /// not report how far it has synced. So after each announcement to it, the leader would have to assume
+    /// that the announced entries are committed, and read rounds would wait for them.
     pub(crate) is_ignored: bool,
-    /// A read round, and how far the follower had synced when it responded to that.
+    /// The number of a read round, and the stable index that the follower reported in its response to that
+    /// round.
     pub(crate) synced: (u64, Index),
 }
 
 impl Announced {
-    /// The most that the follower can have committed by itself when a read round began.
+    /// The highest index that the follower can have committed by itself before the read round `round` began.
     pub(crate) fn before(&self, round: u64) -> Index {
         // Planted: old-report-counts.
         match self.synced.0 >= round || planted::is("old-report-counts") {
@@ -133,9 +135,9 @@ impl Leader {
 }
 
 impl Follower {
-    /// The confirmation that this member adds to the context of a read. It stands for the response to a
-    /// heartbeat, so a real heartbeat must first have passed the checks for lost entries and conflicting
-    /// logs.
+    /// The confirmation that this member adds to the context of a read. It takes the place of a response to a
+    /// heartbeat. Only a real heartbeat makes a follower check for lost entries and conflicting logs, so
+    /// there is no confirmation until this member has responded to one (`has_echoed`).
     pub(crate) fn confirmation(&self, state: &State) -> Option<(NodeId, Term)> {
         (state.counts_itself() && self.has_echoed).then_some((state.config.id, state.term))
     }

@@ -28,8 +28,9 @@ pub(crate) struct State {
     pub(crate) election_timeout: u64,
     /// Extends the election timeout on slow disks.
     pub(crate) vote_delay: VoteDelay,
-    /// The ticks between two pre-votes after the leader's process has exited, when other members may not know
-    /// that yet and so do not respond. Zero at all other times.
+    /// The ticks after which a request for pre-votes is repeated, once this member knows that the leader's
+    /// process has exited. Other members may not know of the exit yet, and so ignore the first request. Zero
+    /// at all other times.
     pub(crate) prevote_retry: u64,
     /// Set while this member lacks entries that it has acknowledged.
     pub(crate) recovering: Option<Recovering>,
@@ -37,8 +38,8 @@ pub(crate) struct State {
     pub(crate) disputes: BTreeMap<NodeId, Dispute>,
     /// A campaign that waits until a configuration change is applied.
     pub(crate) deferred: Option<Deferred>,
-    /// A random number that distinguishes the reads that this process has forwarded from those of an earlier
-    /// one.
+    /// A random number that distinguishes the reads that this member has forwarded since its start from those
+    /// that it forwarded before a restart.
     pub(crate) incarnation: u64,
     /// True if [`crate::Raft::start`] created this member instead of [`crate::Raft::new`]. Then every
     /// configuration change must be applied, and followers get snapshots instead of entries from the disk.
@@ -54,7 +55,8 @@ pub(crate) struct State {
     pub(crate) offers: Offers,
     /// False if a follower drops proposals instead of forwarding them.
     pub(crate) forwards: bool,
-    /// Whether [`crate::Raft::use_quorum_shortcuts`] is enabled.
+    /// Whether a follower that forms a quorum with the leader may read and commit in one round trip: see
+    /// [`crate::Raft::use_quorum_shortcuts`].
     pub(crate) shortcuts: bool,
     /// The ticks for which a forwarded read waits for the leader's response.
     pub(crate) read_ticks: u64,
@@ -63,11 +65,12 @@ pub(crate) struct State {
     pub(crate) last_round: u64,
     /// The part of the next `ready` that is known so far.
     pub(crate) out: Ready,
-    /// Votes and acknowledgements that are true once all writes so far are durable.
+    /// New votes and acknowledgements, which may be sent only once all writes so far are durable.
+    /// [`State::hold_promises`] moves them to `held`.
     pub(crate) promises: Vec<Message>,
     /// The promises that wait for the disk, oldest first, each with the write that it depends on.
     pub(crate) held: VecDeque<(PersistId, Message)>,
-    /// Set while [`crate::testing`] runs this member.
+    /// The observer of durable writes, which is set only while [`crate::testing`] runs this member.
     pub(crate) witness: Option<Box<Witness>>,
     pub(crate) soft_state: SoftState,
     /// True if `ready` may have something to return.
@@ -79,6 +82,7 @@ pub(crate) struct State {
 /// A campaign that waits until the committed configuration changes are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deferred {
+    /// Whether the campaign begins with a pre-vote or with the real election.
     pub(crate) round: Round,
     /// Ticks until the campaign is abandoned.
     pub(crate) ticks: u64,
@@ -132,6 +136,7 @@ impl State {
                 || planted::is("vote-request-before-durable") && matches!(message.body, Body::Vote(_))
         };
         for message in promises {
+            // `last_synced` is the last pending write that needs a sync.
             match self.log.writes.last_synced().filter(|_| !leaves_early(&message)) {
                 Some(write) => self.held.push_back((write, message)),
                 None => {

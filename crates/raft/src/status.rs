@@ -25,7 +25,7 @@ pub struct Status {
     pub last_term: Term,
     /// The last entry that is durable here.
     pub stable: Index,
-    /// The last entry the machine has applied.
+    /// The last entry that the state machine has applied.
     pub applied: Index,
     /// Bytes of the log in memory.
     pub log_bytes: usize,
@@ -51,12 +51,12 @@ pub struct PeerStatus {
     pub next: Index,
     /// How entries are sent.
     pub flow: FlowKind,
-    /// Appends that are not acknowledged.
+    /// The number of appends that were sent to the member and are not acknowledged yet.
     pub window: usize,
     /// Bytes of appends that are not acknowledged.
     pub window_bytes: usize,
     /// True if the member has responded since the leader last checked its quorum, which it does each election
-    /// timeout. Just after that check it is false for all.
+    /// timeout. Just after that check it is false for all members.
     pub active: bool,
     /// True if the member receives the log and has no vote.
     pub learner: bool,
@@ -74,7 +74,7 @@ pub enum FlowKind {
 }
 
 impl Raft {
-    /// The state of this member. It lists the peers, which takes some time.
+    /// The state of this member. On a leader, each call builds a new list of all peers.
     pub fn status(&self) -> Status {
         let (peers, transferee, reads) = match &self.role {
             Role::Leader(leader) => {
@@ -104,17 +104,18 @@ impl Raft {
     }
 
     /// The index after which another member may still need the log. Every responsive member has the entries
-    /// up to it, or is being sent a snapshot of them. `None` if this member does not lead, or if no member
-    /// responds.
+    /// up to that index, or is being sent a snapshot of them. `None` if this member does not lead, or if no
+    /// member responds.
     pub fn needed_after(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        // Members that receive a snapshot count even while silent: if one call left them out, the host would
-        // drop the log, and a long transfer would be repeated.
-        let waiting = leader.progress.values().filter(|progress| {
+        // A member that is receiving a snapshot counts even while it is silent. If a single call left that
+        // member out, the caller could drop the entries after the snapshot, and the member would need another
+        // long transfer.
+        let counted = leader.progress.values().filter(|progress| {
             let responds = progress.active || progress.silent < self.state.config.election_ticks;
             responds || matches!(progress.flow, Flow::Snapshot { .. })
         });
-        let positions = waiting.map(|progress| progress.matched.max(progress.snapshot));
+        let positions = counted.map(|progress| progress.matched.max(progress.snapshot));
         // Before its first response, nothing is known of a member's log.
         positions.filter(|position| *position > Index(0)).min()
     }

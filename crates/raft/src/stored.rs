@@ -1,8 +1,9 @@
-//! What is on a member's disk, and its bytes.
+//! The state that a member has on its disk, and its encoding. A file is a sequence of *records*, one for each
+//! [`Persist`]. A record consists of *parts*: a snapshot, entries and a hard state, each encoded by `codec`.
 //!
 //! ```text
-//! record  length (4 bytes), its checksum (4), checksum of the parts (4), parts     one for each `Persist`
-//! part    kind (1 byte), length (4 bytes), bytes                                   as `codec` has them
+//! record  length of the parts (4 bytes), checksum of that length (4), checksum of the parts (4), parts
+//! part    kind (1 byte), length (4 bytes), encoded value
 //! ```
 //!
 //! Numbers are little-endian, and checksums are CRC-32C.
@@ -15,12 +16,13 @@ const SNAPSHOT: u8 = 1;
 const HARD_STATE: u8 = 2;
 const ENTRY: u8 = 3;
 
+/// The length of a record's header, which precedes its parts.
 const HEAD: usize = 12;
 
 /// What a member finds on its disk when it starts: the outcome of all its [`Persist`]s.
 ///
-/// A file to which each [`Persist::encode`] is appended is a complete disk, and [`Stored::decode`] reads it.
-/// The guide ([`crate::guide`]) has one of 40 lines.
+/// A member needs no other storage than one file: append the result of each [`Persist::encode`] to it, and
+/// read it with [`Stored::decode`]. The guide ([`crate::guide`]) implements that in 40 lines.
 ///
 /// ```
 /// use raft::{Config, NodeId, Raft, Stored};
@@ -43,7 +45,7 @@ pub struct Stored {
     pub hard_state: HardState,
     /// The state before `entries`, if the log does not begin at its first entry.
     pub snapshot: Option<Snapshot>,
-    /// The log behind the snapshot.
+    /// The log entries after the snapshot.
     pub entries: Vec<Entry>,
 }
 
@@ -66,16 +68,17 @@ impl Stored {
         self.hard_state = persist.hard_state.unwrap_or(self.hard_state);
     }
 
-    /// Replaces the log up to a snapshot of this member's own state machine. Entries behind it stay.
+    /// Replaces the log up to a snapshot of this member's own state machine. The entries after the snapshot
+    /// stay.
     pub fn compact(&mut self, snapshot: Snapshot) {
         self.entries.retain(|entry| entry.index > snapshot.meta.index);
         self.snapshot = Some(snapshot);
     }
 
-    /// The start of a member whose state machine is on a disk of its own. It has applied the log up to
-    /// `applied`, where the configuration was `conf_state`: both must be written with the state, and come
-    /// from [`crate::Raft::snapshot`] or [`crate::Raft::conf_state`]. If `snapshot` is newer than the state
-    /// machine, install it first.
+    /// Returns the state from which a member starts if it stores its state machine separately from the log.
+    /// The state machine has applied the log up to `applied`, where the configuration was `conf_state`. Both
+    /// values must be stored together with the state machine, and come from [`crate::Raft::snapshot`] or
+    /// [`crate::Raft::conf_state`]. If `self.snapshot` is newer than the state machine, install it first.
     pub fn restore_at(self, applied: Index, conf_state: ConfState) -> Restored {
         let begin = self.snapshot.map(|snapshot| snapshot.meta).unwrap_or_default();
         let snapshot = SnapshotMeta { conf_state, ..begin };
@@ -88,9 +91,9 @@ impl Stored {
         record(self.snapshot.as_ref(), Some(&self.hard_state), &self.entries)
     }
 
-    /// Reads records that were written one after the other. Also returns the length of those that are whole:
-    /// a crash may have cut the last one, on which nothing depends yet, so cut the file there before anything
-    /// is appended.
+    /// Reads records that were written one after the other. Also returns the total length in bytes of the
+    /// complete records. A crash may have left the last record incomplete, and nothing depends on such a
+    /// record yet. Truncate the file to the returned length before appending to it.
     ///
     /// # Errors
     /// If bytes before the last record were changed.
@@ -104,7 +107,7 @@ impl Stored {
                     at += HEAD + parts.len();
                 }
                 // A torn record is the last one, so a valid record after it proves damage.
-                Err(behind) if (at + behind..bytes.len()).any(|next| parts(&bytes[next..]).is_ok()) => {
+                Err(skipped) if (at + skipped..bytes.len()).any(|next| parts(&bytes[next..]).is_ok()) => {
                     return Err(DecodeError::Senseless("a record before the last one is damaged"));
                 }
                 Err(_) => break,

@@ -10,7 +10,7 @@ pub(crate) const MAX_DISK_DELAY: u64 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct VoteDelay {
     estimate: u64,
-    /// The age of this member's pending write of term and vote.
+    /// The ticks for which this member's pending write of term and vote has lasted; 0 without such a write.
     writing: u64,
     /// The last term for which a vote arrived too late.
     late_in: Term,
@@ -37,6 +37,7 @@ impl VoteDelay {
     /// two candidates split the vote if one starts while the other is still writing.
     pub(crate) fn extend(&self, timeout: u64, election_ticks: u64) -> u64 {
         let estimate = self.estimate.min(MAX_DISK_DELAY.saturating_mul(election_ticks));
+        // The random part of `timeout`, from 0 to `election_ticks`.
         let random = timeout.saturating_sub(election_ticks).min(election_ticks);
         timeout + estimate + 2 * estimate * random / election_ticks
     }
@@ -54,8 +55,9 @@ impl Latency {
     /// Counts a tick at which the member has the log up to `durable`, and the leader's log ends at `last`.
     /// `is_idle`: the leader's whole log is committed and on its own disk.
     ///
-    /// The estimate falls by at most one per tick that has passed. A single sample may be far too low,
-    /// because timing can begin when the entry is almost durable.
+    /// The estimate (`measured`) rises to a higher sample at once, but falls by at most one for each tick
+    /// that has passed. It falls slowly since a single sample may be far too low, because timing can begin
+    /// when the entry is almost durable.
     pub(crate) fn tick(&mut self, durable: Index, last: Index, is_idle: bool, election_ticks: u64) {
         match self.timed.take() {
             Some((index, age)) if durable < index => self.timed = Some((index, age + 1)),
@@ -77,12 +79,12 @@ impl Latency {
     }
 }
 
-/// The first and the longest pause between two offers to one member, in election timeouts.
+/// The first and the longest pause between two offers of the leadership to one member, in election timeouts.
 const OFFER_PAUSES: (u64, u64) = (4, 64);
 
-/// The transfers of leadership that this member has started by itself. Repeated offers to one member back
-/// off, also across terms, so that a successor that declines or returns the leadership rarely interrupts
-/// writes.
+/// The last offer to each member. An *offer* is a transfer of leadership that this member has started on its
+/// own initiative. Repeated offers to one member back off, also across terms, so that a member that declines
+/// or returns the leadership rarely interrupts writes.
 #[derive(Debug, Default)]
 pub(crate) struct Offers(BTreeMap<NodeId, Offer>);
 

@@ -1,4 +1,4 @@
-//! The basic types: numbers that must not be swapped, entries, and what is on disk.
+//! The basic types: distinct types for numbers that must not be confused, log entries, and the state on disk.
 
 use std::fmt;
 use std::sync::Arc;
@@ -111,8 +111,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The bytes that every limit counts for this entry: the payload, the struct, and the two counters of the
-    /// allocation.
+    /// The bytes that every limit counts for this entry: the payload, the struct, and the two reference
+    /// counts of the `Arc`.
     pub fn size(&self) -> usize {
         self.data.len() + size_of::<Entry>() + 2 * size_of::<usize>()
     }
@@ -130,7 +130,8 @@ pub struct HardState {
     pub term: Term,
     /// The candidate that got this member's vote in that term.
     pub vote: Option<NodeId>,
-    /// The last entry known to be committed. It may be older after a crash: that costs time, not safety.
+    /// The last entry known to be committed. After a crash, the stored index may be lower than the one that
+    /// was known. That only delays applying, and is safe.
     pub commit: Index,
 }
 
@@ -179,7 +180,8 @@ pub struct Snapshot {
 }
 
 /// The state on disk that a member starts from, if its state machine knows by itself what it has applied.
-/// [`crate::Stored::restore_at`] makes one, and all others start with [`crate::Raft::start`].
+/// [`crate::Stored::restore_at`] creates this value. A member with any other state machine starts with
+/// [`crate::Raft::start`] instead.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
     /// The last hard state on disk.

@@ -37,8 +37,8 @@ const HASHES: usize = 3;
 /// its rate.
 const DISK_READS: usize = 32;
 
-/// A small memory limit allows one disk-reading thread for each this many bytes, since the allocator keeps
-/// memory for each thread.
+/// The bytes of the memory limit that each disk-reading thread requires. A small limit allows fewer threads,
+/// since the allocator keeps memory for each thread.
 const LIMIT_PER_DISK_READ: usize = 16 << 20;
 
 /// For how many seconds a client may make no progress while other clients need a resource that it holds.
@@ -277,9 +277,9 @@ impl Budget {
         self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
-        // The bytes of waiting requests may still be on their way, so the measurement misses them. They may
-        // use half of the margin between the mark and the limit. What they have reserved beyond that counts
-        // as used.
+        // The bytes of waiting requests may not have arrived yet, so the measurement misses them. These
+        // requests may use half of the margin between the mark and the limit. What they have reserved beyond
+        // that half is added to the measured use.
         let unmeasured_queue_bytes =
             self.pool(Queue).usage().used.saturating_sub(limit.saturating_sub(self.mark()) / 2);
         let used = used.map(|used| used + unmeasured_queue_bytes).unwrap_or_else(|| {
@@ -332,14 +332,15 @@ impl Budget {
         (self.0.limit.load(Relaxed) / LIMIT_PER_DISK_READ).clamp(4, DISK_READS)
     }
 
-    /// Waits until the process should be measured again.
+    /// Waits until the last measurement of the process is stale, so that the caller should call
+    /// [`Budget::measured`] again.
     pub async fn stale(&self) {
         self.0.gauge.stale.notified().await;
     }
 
     /// The initial window of a stream in bytes, which is the memory that a request occupies while it waits.
-    /// Under a small limit, five hundred waiting requests occupy a quarter of the limit. etcd's streams begin
-    /// with the minimum, 64 KiB.
+    /// The window is 1/2048 of the limit, so that 512 waiting requests occupy a quarter of the limit. It is
+    /// at most 256 KiB, and at least the 64 KiB with which etcd's streams begin.
     pub fn stream_window(&self) -> usize {
         match self.0.mode {
             Mode::Enforce => (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, 256 << 10),
@@ -362,7 +363,7 @@ impl Budget {
     pub fn settle_window(&self, connection: &Connection, is_distant: bool) {
         let share = |divisor: usize| (self.0.limit.load(Relaxed) / divisor).min(WIDE_STREAM_WINDOW);
         // If requests of this connection are waiting, the initial window is not widened, because they have
-        // reserved memory only for the present one.
+        // reserved memory only for the present window.
         let initial = if connection.held(Queue) == 0 { share(4096) } else { 0 };
         connection.widen_once(Windows { initial, reading: if is_distant { share(512) } else { initial } });
     }
@@ -372,8 +373,8 @@ impl Budget {
         &self.0.arrivals
     }
 
-    /// Reserves bytes for reading a request that waits, if that leaves half of the queue's room to new
-    /// requests.
+    /// Reserves bytes of `Queue`, so that more of a request can be read while the request still waits for its
+    /// turn. Returns `None` unless half of the queue's room stays free for new requests.
     pub fn try_read_ahead(&self, client: &Client, bytes: usize) -> Option<Permit> {
         let is_spare = |usage: &mut Usage| {
             usage.used + bytes <= self.max_queue_bytes() / 2 && self.0.gauge.has(usage.used + bytes)
@@ -414,7 +415,8 @@ impl Budget {
             let held = client.connection.account(resource, client.class).load(Relaxed);
             let allowance = match resource {
                 _ if !self.is_critical() || client.class == Class::Priority => ALLOWANCE,
-                // One short call costs less than its connection, which is never refused.
+                // Even while memory is critical, a connection may have one short call. That call costs less
+                // than the connection itself, and connections are never refused.
                 Calls => CALL_BYTES,
                 _ => 0,
             };
@@ -468,8 +470,8 @@ impl Budget {
         permit: &mut Permit,
         bytes: usize,
     ) -> Result<(), Overloaded> {
-        // The extra charge checks that there is room. If the permit is in the pool already, the charge is
-        // dropped again, and `resize` grows the permit instead.
+        // Charging the missing bytes checks that there is room for them. If `permit` is in the pool already,
+        // the new permit `more` is dropped again, and `resize` grows `permit` instead.
         if bytes > permit.shared() {
             let more = self.charge(Watchers, client, bytes - permit.shared())?;
             if !permit.is_shared() {
@@ -484,7 +486,8 @@ impl Budget {
     /// keys that the work visits. While the request waits, it occupies `queued` bytes of [`Resource::Queue`].
     ///
     /// # Errors
-    /// Memory is short. This cannot happen if `queued` is 0, which calls pass once they have started.
+    /// Memory is short. This cannot happen if `queued` is 0. A call that has started must not be refused, and
+    /// so passes 0.
     pub async fn reserve(
         &self,
         resource: Resource,
@@ -494,7 +497,7 @@ impl Budget {
     ) -> Result<Permit, Overloaded> {
         let amount = match resource {
             Writes => cost.min(WRITE_KEYS),
-            // The cap keeps the signed sums of the accounts from overflowing.
+            // The cap keeps the signed sums of all reservations from overflowing.
             _ if resource.is_memory() => cost.min(isize::MAX as usize >> 16),
             _ => 1,
         };
@@ -513,9 +516,9 @@ impl Budget {
         }))
     }
 
-    /// Adds `more` bytes to the permit of a request of `length` bytes. If that more than doubles the permit,
-    /// the request releases it and waits for the sum, so that two requests never wait for each other's
-    /// memory.
+    /// Adds `more` bytes to the permit of a request of `length` bytes. A permit that at most doubles grows at
+    /// once. Otherwise the request releases the permit and then waits for the whole new amount, so that two
+    /// requests never wait for each other's memory.
     ///
     /// # Errors
     /// As for [`Budget::reserve`].
@@ -595,8 +598,9 @@ impl Budget {
             (sum.delayed, sum.refused) = (sum.delayed + one.delayed, sum.refused + one.refused);
         }
         if resource.is_memory() {
-            // All memory resources report the mark as their capacity. While memory is short, all of it beyond
-            // the floor or the present use is reported as withheld.
+            // All memory resources report the mark as their capacity. While memory is short, a resource can
+            // have only its floor, or its present use if that is larger. The rest of the mark is reported as
+            // withheld.
             sum.withheld =
                 if self.is_short() { self.mark().saturating_sub(sum.capacity.max(sum.used)) } else { 0 };
             sum.capacity = self.mark();

@@ -2,7 +2,7 @@
 //! reads.
 //!
 //! A *window* is HTTP/2's flow-control window of a stream. An *upload* is a long request that is still
-//! arriving.
+//! arriving. A *pool* is the amount of one resource that all connections share.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -31,7 +31,7 @@ struct Account {
     allowance: AtomicUsize,
     /// Notified when a part of the allowance is released.
     returned: Notify,
-    /// The amount that the connection holds of each pool, for each [`Class`].
+    /// The amount that the connection holds of each pool, for each of the two priorities ([`Class`]).
     held: [[AtomicUsize; 2]; POOLS.len()],
     /// The number of [`OpenList`]s.
     lists: AtomicUsize,
@@ -58,7 +58,8 @@ pub struct Windows {
 pub struct Arrivals {
     /// The number of uploads that hold memory of a shared pool.
     pub open: AtomicUsize,
-    /// Incremented whenever bytes of such an upload, or of a waiting request, arrive.
+    /// Incremented whenever bytes arrive for an upload that `open` counts, or for a request that waits for
+    /// memory.
     pub steps: AtomicU64,
     /// Incremented whenever a waiting request finds that the uploads have made no progress.
     pub stops: AtomicU64,
@@ -104,8 +105,8 @@ impl Connection {
         self.0.allowance.fetch_update(SeqCst, SeqCst, add).ok().map(|_| Allowance(self.clone(), bytes))
     }
 
-    /// Waits until the allowance has room. This is only a shortcut past the queue of a pool, and need not be
-    /// fair.
+    /// Waits until the allowance has room for `bytes`, and reserves them. Waiters need not be served fairly
+    /// here, because the allowance is only a shortcut past the fair queue of a pool.
     pub(crate) async fn allowance(&self, bytes: usize) -> Allowance {
         loop {
             if let Some(allowance) = self.try_allowance(bytes) {
@@ -140,7 +141,8 @@ impl Connection {
         &self.0.arrivals
     }
 
-    /// Sets the windows of this connection's streams. Only the first call has an effect.
+    /// Widens the windows of this connection's streams, after the connection's first long request. Only the
+    /// first call has an effect.
     pub(crate) fn widen_once(&self, windows: Windows) {
         self.0.windows.get_or_init(|| windows);
     }
@@ -150,7 +152,7 @@ impl Connection {
         self.0.windows.get().copied().unwrap_or_default()
     }
 
-    /// Records a write to the socket, which is blocked if the socket had no room.
+    /// Records a write to the socket. `is_blocked` means that the socket had no room for the write.
     pub fn record_write(&self, is_blocked: bool) {
         if self.is_blocked() != is_blocked {
             self.0.is_blocked.store(is_blocked, SeqCst);
@@ -163,7 +165,7 @@ impl Connection {
         self.0.is_blocked.load(SeqCst)
     }
 
-    /// Waits until the last write was not blocked.
+    /// Waits until a write finds room in the socket again. Returns at once if the last write was not blocked.
     pub async fn unblocked(&self) {
         loop {
             let changed = self.0.unblocked.notified();

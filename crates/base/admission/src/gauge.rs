@@ -18,7 +18,8 @@ thread_local! {
 /// The estimate of free memory that all pools of a budget share.
 #[derive(Default)]
 pub(crate) struct Gauge {
-    /// The bytes by which the process may grow until it reaches the mark. Negative above it.
+    /// The bytes by which the process may grow until it reaches the mark. Negative if the process is above
+    /// the mark.
     pub(crate) free: AtomicIsize,
     /// The bytes that are reserved, and that a measurement may not show yet.
     pub(crate) promised: AtomicIsize,
@@ -30,7 +31,8 @@ pub(crate) struct Gauge {
 
 impl Gauge {
     /// Whether `bytes` can be promised. Existing promises count twice, so that promises can take only about
-    /// half of the free memory. The rest stays free for the resources that cannot wait, and would be refused.
+    /// half of the free memory. The rest stays free for `Queue`, `Calls` and `Watchers`, which cannot wait
+    /// and are refused if no memory is free.
     pub(crate) fn can_promise(&self, bytes: usize) -> bool {
         self.has(bytes.saturating_add(2 * self.promised.load(Relaxed).max(0) as usize))
     }

@@ -7,8 +7,8 @@
 //!
 //! # The idea
 //! The member measures the memory of its process ([`Budget::measured`]). Memory is *short* once that exceeds
-//! the *mark*, which is two thirds of the limit, or 1 GiB below a large limit. A call holds a [`Permit`] for
-//! each [`Resource`] that it uses:
+//! the *mark*, which is two thirds of the member's memory limit, or that limit minus 1 GiB if the limit is
+//! large. A call holds a [`Permit`] for each [`Resource`] that it uses:
 //!
 //! | resource | unit | held for |
 //! |---|---|---|
@@ -23,15 +23,16 @@
 //!
 //! 1. **Any call may use the memory that is free.** `Requests`, `Responses` and `Parts` are *promised*: they
 //!    are reserved before they are allocated, and wait for room. `Queue`, `Calls` and `Watchers` count memory
-//!    that exists already, and are refused if memory is short. Promises never cause a refusal. A connection
-//!    that holds promised memory leaves room for connections that hold none, so that slow links do not stop
-//!    other clients.
+//!    that exists already, and are refused if memory is short. Promised memory that is not allocated yet
+//!    never causes a refusal. A connection that holds promised memory leaves room for connections that hold
+//!    none, so that slow links do not stop other clients.
 //! 2. **Each resource has a *floor*, and each connection an *allowance*:** amounts that are granted even if
 //!    memory is short. A call reserves `Requests`, `Responses` and `Parts` in that order, and never waits for
 //!    a resource that it holds. So the floors let every call finish.
-//! 3. **Nothing overtakes the request whose turn is next**, unless it waits for its own connection. Turns go
-//!    by user and then by connection, weighted by cost (weighted fair queueing). Work that is too short to
-//!    move to another thread takes turns on the thread of its connection ([`Budget::pace`]).
+//! 3. **Nothing overtakes the request whose turn is next**, unless that request waits for what its own
+//!    connection holds. Turns go by user and then by connection, weighted by cost (weighted fair queueing).
+//!    Work that is too short to move to another thread takes turns on the thread of its connection
+//!    ([`Budget::pace`]).
 //! 4. **A call is canceled only if its client makes no progress**, and only if it holds a resource that other
 //!    calls lack ([`Budget::should_cancel_response`]).
 //!

@@ -13,7 +13,8 @@ const MIN_LIMIT: usize = 64 * MIB;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum MemoryLimit {
-    /// Nine tenths of the [`system_limit`].
+    /// Nine tenths of the [`system_limit`], but at least 64 MiB. It is 2 GiB if the system's limit is
+    /// unknown.
     #[default]
     Auto,
     /// A fixed number of bytes.
@@ -43,7 +44,7 @@ impl MemoryLimit {
     /// The limit in bytes. `read` returns the contents of a file of the system.
     pub fn bytes(self, read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
         match self {
-            // The rest is for the kernel: sockets, page tables, and pages that wait for the disk.
+            // The remaining tenth is for the kernel: sockets, page tables, and pages that wait for the disk.
             MemoryLimit::Auto => {
                 Some(system_limit(read).map_or(2048 * MIB, |limit| limit / 10 * 9).max(MIN_LIMIT))
             }
@@ -53,8 +54,8 @@ impl MemoryLimit {
     }
 }
 
-/// The lowest memory limit of the cgroups (v1 or v2) that this process is in, or else the memory of the
-/// machine.
+/// The lowest of the machine's memory and the memory limits of the cgroups (v1 or v2) that this process is
+/// in.
 pub fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
@@ -100,21 +101,23 @@ pub struct Shares {
     /// this share for the entries that it requests ahead.
     pub log: usize,
     /// redb's page cache. Puts fill it with the pages that they write, so every busy member uses all of it.
-    /// Pages that are not in it are read from the system's file cache. Its maximum of 32 MiB was chosen by
-    /// measuring lists of 500 small keys: with half that size they need a fifth more CPU time, and with twice
-    /// that size no less.
+    /// Other pages are read from the system's file cache. The maximum of 32 MiB for this share was chosen by
+    /// measuring lists of 500 small keys: 16 MiB costs a fifth more CPU time, and 64 MiB saves none.
     pub cache: usize,
-    /// The cache for the records of single keys. It gets what the page cache leaves of 1/32 of the limit.
+    /// The cache for reads of single keys. It and `cache` together get 1/32 of the limit, up to 64 MiB, and
+    /// `cache` takes the first 32 MiB of that.
     pub records: usize,
     /// Events that wait for watchers.
     pub events: usize,
 }
 
 impl Shares {
-    /// Divides a limit. Each share has a maximum, because more memory would make nothing faster.
+    /// Divides a limit; `None` is no limit. Each share has a maximum, because more memory would make nothing
+    /// faster.
     pub fn of(limit: Option<usize>) -> Shares {
         // A share is `1/part` of the limit, and at most `most` bytes.
         let share = |part: usize, most: usize| limit.map_or(most, |limit| most.min(limit / part));
+        // Without a memory limit, `in_flight` has no maximum either.
         let unlimited_or = |most: usize| if limit.is_some() { most } else { usize::MAX / 4 };
         Shares {
             in_flight: share(4, unlimited_or(384 * MIB)),

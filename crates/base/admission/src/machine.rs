@@ -18,7 +18,8 @@ const BASE_SHARDS: usize = 2;
 /// to 4 MiB after it has handled large values, which is 1/16 of this amount.
 const MEMORY_PER_SHARD: usize = 64 << 20;
 
-/// The files for the WAL, the database, other members and [`BASE_SHARDS`] (etcd's number).
+/// The file descriptors that are reserved for the WAL, the database, connections to other members and the
+/// first [`BASE_SHARDS`] shards. etcd reserves the same number.
 const BASE_FILES: usize = 150;
 
 /// The file descriptors of one shard: four for its runtime, and two for the requests that it forwards to the
@@ -55,9 +56,12 @@ impl Machine {
 
     /// The most threads that serve connections. They take at most 1/16 of the memory and of the files.
     pub fn shards(self) -> usize {
-        let within = |limit: Option<usize>, each| limit.map_or(usize::MAX, |all| BASE_SHARDS.max(all / each));
-        let room = within(self.memory, MEMORY_PER_SHARD).min(within(self.files, 16 * FILES_PER_SHARD));
-        self.cores.min(room).min(MAX_SHARDS)
+        let shards_within = |limit: Option<usize>, per_shard| {
+            limit.map_or(usize::MAX, |all| BASE_SHARDS.max(all / per_shard))
+        };
+        let allowed_shards =
+            shards_within(self.memory, MEMORY_PER_SHARD).min(shards_within(self.files, 16 * FILES_PER_SHARD));
+        self.cores.min(allowed_shards).min(MAX_SHARDS)
     }
 
     /// The number of file descriptors that are kept for the member itself, and that client connections may
@@ -89,8 +93,8 @@ impl Machine {
         self.shards().max(4 * self.cores.min(BASE_SHARDS))
     }
 
-    /// The largest file that is read ahead. The page cache counts against a cgroup's limit, and what does not
-    /// fit is read twice.
+    /// The size in bytes of the largest file that is read into the page cache before it is needed. The page
+    /// cache counts against a cgroup's limit, and what does not fit is read twice.
     pub fn read_ahead_bytes(self) -> u64 {
         self.memory.map_or(u64::MAX, |memory| memory as u64 / 2).min(8 << 30)
     }

@@ -1,8 +1,9 @@
 //! Turns for work that runs on the thread of its connection.
 //!
 //! A list of 1,000 keys is too short to be worth another thread. But thousands of them can be ready at once,
-//! and the thread would read no socket until all are done. So each thread has a pool for the work between two
-//! polls of its sockets.
+//! and the thread would read no socket until all are done. So each thread has a *pool*: the amount of work,
+//! in keys, that it may do between two polls of its sockets. Work takes a *grant* from that pool, and the
+//! pool is refilled after a poll.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::pool::{Grant, Pool, Usage};
 /// The work between two polls, in keys visited: about a millisecond.
 const KEYS_PER_POLL: usize = 20_000;
 
-/// Work that visits fewer keys than this lasts about as long as receiving its request, and needs no turn.
+/// The cost, in keys, from which work needs a turn. Cheaper work lasts about as long as receiving its
+/// request.
 pub const PACED_KEYS: usize = 256;
 
 /// The state of one thread's pacing.
@@ -30,6 +32,7 @@ struct Pacer {
 
 thread_local! {
     static PACER: Pacer = {
+        // With `None` the pool does not measure memory, so `KEYS_PER_POLL` is its only limit.
         let pool = Pool::new(Resource::Reads, KEYS_PER_POLL, None);
         Pacer { pool, spent: Arc::default(), is_refilling: Cell::new(false) }
     };

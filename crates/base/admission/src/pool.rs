@@ -21,8 +21,8 @@ const PRIORITY_WEIGHT: u128 = 3;
 /// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The total amount. In a budget's report, all memory resources have the same capacity, which they share.
-    /// Inside a pool, this is the floor.
+    /// In a budget's report, the total amount, which all memory resources share. In a pool's own state, the
+    /// resource's floor.
     pub capacity: usize,
     /// The part of the capacity that is not granted now, because the process is short of memory.
     pub withheld: usize,
@@ -54,10 +54,11 @@ pub(crate) struct Pool {
     state: Mutex<State>,
 }
 
-/// The requests of one class on one connection.
+/// Identifies a flow by its connection's ID and its class (priority or normal).
 type FlowId = (u64, Class);
 
-/// The place of a flow in the queue: the virtual time at which its turn would end, and its arrival.
+/// The place of a flow in the queue: the virtual time at which its turn would end, and the arrival number of
+/// its first waiter.
 type Turn = (u128, u64);
 
 /// A party: a user's name, or `None` for [`Class::Priority`].
@@ -120,8 +121,8 @@ impl Pool {
     }
 
     /// The memory that must be free to serve the request whose turn is next. For `Requests` this leaves out
-    /// [`Pool::required_headroom`], because an upload that waits only for its own connection is no sign of a
-    /// shortage.
+    /// [`Pool::required_headroom`], because a long request that waits only for its own connection is no sign
+    /// of a shortage.
     pub(crate) fn next_need(&self) -> Option<usize> {
         let state = self.state.lock();
         let (_, next) = state.first_waiters().next()?;
@@ -136,13 +137,13 @@ impl Pool {
     /// The bytes that must be free before this client's connection gets more of the resource.
     ///
     /// A slow link holds its memory for long, so a connection that holds some must leave room for connections
-    /// that hold none. Uploads must leave the most room: they gain little by running concurrently, and their
-    /// memory is not in use yet.
+    /// that hold none. Uploads (the resource `Requests`) must leave the most room: they gain little by
+    /// running concurrently, and the memory that they reserve is not filled yet.
     fn required_headroom(&self, usage: &Usage, client: &Client) -> usize {
         match self.resource {
             _ if client.connection.held(self.resource) == 0 => 0,
-            // Ten times what all uploads hold must be free, and for other resources a quarter of what is
-            // held.
+            // For uploads, the headroom is ten times what all connections hold. For other resources it is a
+            // quarter of what all connections hold.
             Resource::Requests => usage.used.saturating_mul(10),
             _ => usage.used / 4,
         }
@@ -158,17 +159,18 @@ impl Pool {
     }
 
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
-        let of = |flow: &Flow| {
+        let describe = |flow: &Flow| {
             let Client { connection, user, .. } = &flow.waiters.values().next()?.client;
             let address = connection.address().to_owned();
             let requests = flow.waiters.len();
             Some(Waiting { address, user: user.clone(), requests })
         };
-        self.state.lock().flows.values().filter_map(of).collect()
+        self.state.lock().flows.values().filter_map(describe).collect()
     }
 
     /// Whether a request can be granted: either the pool is below its floor, or enough memory is free.
     pub(crate) fn fits(&self, usage: &Usage, client: &Client, amount: usize) -> bool {
+        // `waits` is true for a resource that is promised before its use, so that a request can wait for it.
         let is_free = |gauge: &Arc<Gauge>| match self.resource.waits() {
             true => gauge.can_promise(amount) && !self.is_held_back(usage, client),
             false => gauge.has(amount),
@@ -312,7 +314,8 @@ impl Drop for QueuePosition<'_> {
 }
 
 impl Grant {
-    /// Adds the grant to all accounts, or subtracts it if `sign` is -1.
+    /// Adds the grant's amount to the counters of the pool, the connection and the gauge. Subtracts it if
+    /// `sign` is -1.
     fn count(&self, state: &mut State, sign: isize) {
         let change = sign * self.amount as isize;
         state.usage.used = state.usage.used.wrapping_add_signed(change);

@@ -16,7 +16,7 @@ pub struct Refused {
     pub address: String,
     /// The client's user; empty if there is none or it was not known yet.
     pub user: String,
-    /// The number of requests.
+    /// The number of refused requests.
     pub requests: u64,
     /// The number of calls of [`Refusals::tick`] since this connection's last refusal.
     age: u32,
@@ -42,12 +42,12 @@ impl Refusals {
         all.truncate(CONNECTIONS);
     }
 
-    /// Marks the end of an interval, and forgets the connections that had no refusal in the last `kept`
+    /// Marks the end of an interval, and forgets the connections that had no refusal in the last `max_age`
     /// intervals.
-    pub fn tick(&self, kept: u32) {
+    pub fn tick(&self, max_age: u32) {
         self.0.lock().retain_mut(|one| {
             one.age += 1;
-            one.age <= kept
+            one.age <= max_age
         });
     }
 

@@ -40,15 +40,16 @@ impl StreamBuffer {
         }
     }
 
-    /// Counts the stream in the priority class, so that the watchers of its connection cannot use up its
-    /// allowance. Call this before the other methods.
+    /// Counts the stream in [`Class::Priority`], as locks and elections are counted. The ordinary watchers of
+    /// the same connection then cannot use up the allowance that this stream needs. Call this before the
+    /// other methods.
     pub fn with_priority(mut self) -> StreamBuffer {
         self.client.class = Class::Priority;
         self
     }
 
-    /// Also reserves the fixed overhead of a watch stream. Use it for kinds of streams of which one
-    /// connection may open many.
+    /// Reserves the fixed overhead of the stream itself (`STREAM_BYTES`), in addition to its messages. Use it
+    /// if one connection may open many such streams.
     ///
     /// # Errors
     /// The budget has no room. The stream must end.
@@ -65,7 +66,7 @@ impl StreamBuffer {
         self.budget.hold_watchers(&self.client, &mut self.permit, bytes).map(|()| self)
     }
 
-    /// Makes room for a message of so many bytes.
+    /// Grows the reservation, if necessary, to cover a message that is `message` bytes long.
     ///
     /// # Errors
     /// The budget has no room. The stream must end.

@@ -21,7 +21,7 @@ pub enum Port {
     Peer,
 }
 
-/// Who may call a route, among those whom the port's TLS handshake accepts.
+/// Who may call a route, among the callers that the port's TLS handshake accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// Any caller.
@@ -31,9 +31,9 @@ pub enum Rule {
     /// Any caller, but the names of tenants are included only for a caller that could list them at the client
     /// port.
     Metrics,
-    /// Any caller, until the members require signatures, which they can do once they share a cluster secret.
-    /// This rule is for etcd's routes, and for routes that expose no more than etcd's do: IDs, checksums,
-    /// timings, and the effects of Raft messages.
+    /// Any caller, unless the members require signatures: then only callers that sign. Members can require
+    /// signatures once they share a cluster secret. This rule is for etcd's routes, and for routes that
+    /// expose no more than etcd's do: IDs, checksums, timings, and the effects of Raft messages.
     Members,
     /// Like `Members`, but only peers while the client port demands a credential.
     Guarded,
@@ -185,7 +185,7 @@ pub struct Policy {
     pub has_client_certificates: bool,
     /// The member has a cluster secret.
     pub has_secret: bool,
-    /// `--metrics-tenant-names`.
+    /// `--metrics-tenant-names` is set, so the metrics show the names of tenants to any caller.
     pub publishes_tenants: bool,
 }
 
@@ -209,7 +209,7 @@ const CLIENTS_CERTIFICATE: &str = "one CA signs for clients and peers, and this 
     members and this machine the same ETCD_CLUSTER_SECRET";
 const NO_TENANT_NAMES: &str = "the names of tenants need --metrics-tenant-names";
 
-/// Decides whether a request is served. The caller must already have checked the signature, if
+/// Decides whether a request is served. The router must already have checked the request's signature, if
 /// [`Route::needs_signature`] requires one.
 pub fn decide(route: Route, caller: Caller, policy: Policy) -> AccessDecision {
     let demands_credential = policy.has_users || policy.has_client_certificates;

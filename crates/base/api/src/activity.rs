@@ -18,7 +18,7 @@ pub const SLOW_REQUEST: Duration = Duration::from_millis(25);
 /// incident.
 pub const WINDOW: Duration = Duration::from_secs(30);
 
-/// For how long a process remembers its activity.
+/// The retention time of measurements: for how long a process remembers its activity.
 pub const MEMORY: Duration = Duration::from_secs(3_600);
 
 /// The most groups that an [`Activity`] keeps for each reason.
@@ -52,8 +52,8 @@ impl Activity {
         }
     }
 
-    /// Merges equal groups, and keeps the heaviest ones of each reason. Afterwards the heaviest group of a
-    /// reason is its first.
+    /// Adds `groups`, and merges those that have the same reason and the same [`Grouping`] fields. Only the
+    /// heaviest groups of each reason are kept, sorted with the heaviest first.
     fn add_groups(&mut self, groups: Vec<RequestGroup>) {
         for group in groups {
             match self.groups.iter_mut().find(|own| own.is_same_group(&group)) {
@@ -135,8 +135,8 @@ impl RequestGroup {
         }
     }
 
-    /// Adds a group with the same identity. Fields in which the two may differ, such as the example key, come
-    /// from the heavier one.
+    /// Adds a group with the same reason and the same [`Grouping`] fields. Fields in which the two may
+    /// differ, such as the `key` of groups that are not grouped by key, come from the heavier group.
     pub fn add(&mut self, mut other: RequestGroup) {
         if other.weight() > self.weight() {
             std::mem::swap(self, &mut other);

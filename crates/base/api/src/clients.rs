@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use crate::cairnpb::{ClientConnection, ClientsRequest, ClientsResponse};
 
-/// The most connections in a response, and the most watches.
+/// The most connections that a response lists. The same limit applies to the total of their listed watches.
 pub const MAX_ROWS: usize = 10_000;
 
 /// A watch that lags by fewer seconds is sorted as if it were current, since a busy watch often has an event
@@ -46,8 +46,8 @@ impl ClientsResponse {
     pub fn keep_first(&mut self, limit: usize) {
         self.connections.sort_by_key(|connection| {
             let (revisions, seconds) = connection.lag();
-            // The lag in seconds is reported as 0 if the revision is older than the process, so a large lag
-            // in revisions counts too.
+            // If a watch is at a revision from before the start of the process, its lag in seconds is
+            // reported as 0. So a large lag in revisions is notable too.
             let is_notable = seconds >= NOTABLE_LAG_SECONDS || revisions >= 1_000;
             let lag = if is_notable { revisions } else { 0 };
             // `unread` is the number of seconds for which the client has not read its responses.

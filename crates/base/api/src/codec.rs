@@ -8,7 +8,8 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 
 /// The size of a call's buffers, one for each direction. tonic allocates them when the call begins, and an
 /// open stream keeps them. With tonic's default of 8 KiB they would be most of the memory of an open call.
-/// They grow to fit a message.
+/// They start at 512 bytes, and grow to fit a message. The second number is tonic's yield threshold: the
+/// encoded bytes that a stream collects before it sends them.
 pub fn buffers() -> BufferSettings {
     BufferSettings::new(512, 32 * 1024)
 }

@@ -12,8 +12,8 @@ pub const HEADER: &str = "cairn-confirmation";
 /// The value of [`HEADER`] in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmation {
-    /// A random ID that the leader's process has drawn, or 0 if it is unknown. It distinguishes two clusters
-    /// that have the same cluster ID.
+    /// The random ID of the leader's process, or 0 if the responding member does not know that ID. The ID
+    /// distinguishes two clusters that have the same cluster ID.
     pub leader_process: u64,
     /// Whether the caller may use the RPCs that need the role root.
     pub is_root: bool,

@@ -90,7 +90,8 @@ pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
     found
 }
 
-/// The problems of the process that sent `report`, refined and extended by comparing it with all `reports`.
+/// The problems of the process that `report` describes, refined and extended by comparing it with all
+/// `reports`.
 fn problems_of_process(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let Ok(own) = report.overview else { return Vec::new() };
     // A member that runs etcd lists no problems, so they are inferred from its status.
@@ -138,7 +139,7 @@ fn problems_of_process(report: &Report, reports: &[Report]) -> Vec<Problem> {
     found
 }
 
-/// Replaces the text and the next step of a problem, and resets its command.
+/// Replaces the text and the next step of a problem, and sets the command that it suggests to `cairn status`.
 fn reword(problem: &mut Problem, fact: &str, next_step: String) {
     problem.text = format!("{fact} {next_step}");
     problem.next_step = next_step;
@@ -174,8 +175,8 @@ pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     )))
 }
 
-/// Describes how the member `own` fails to enforce the tenants of the other members, if it does. This happens
-/// after a member was rolled back to etcd while tenants were in use.
+/// Returns a description if the member `own` lacks tenant settings that the members in `all` have, or runs
+/// etcd and so ignores them. Either happens after a member was rolled back to etcd while tenants were in use.
 fn tenant_disagreement<'a>(
     own: &OverviewResponse,
     mut all: impl Iterator<Item = &'a OverviewResponse>,

@@ -175,7 +175,7 @@ errors! {
     InvalidAuthToken, Unauthenticated, "etcdserver: invalid auth token";
     /// A change that authentication itself could not survive, such as dropping `root`.
     InvalidAuthMgmt, InvalidArgument, "etcdserver: invalid auth management";
-    /// The rules changed between the check of a request and its application.
+    /// Users, roles or permissions changed between the check of a request and its application.
     AuthOldRevision, InvalidArgument, "etcdserver: revision of auth store is old";
     /// The member knows no leader.
     NoLeader, Unavailable, "etcdserver: no leader";
@@ -219,12 +219,12 @@ errors! {
     DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
 }
 
-/// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The
-/// request had no effect.
+/// The error text for a request that had no effect. After the code `Unavailable`, etcd's Go client retries a
+/// write at its next endpoint only if the error has exactly this text.
 pub const NOT_PROCESSED: &str = "there is no connection available";
 
-/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and gives the
-/// reason.
+/// The gRPC metadata key in the error of a write that had no effect, such as an error with the text
+/// [`NOT_PROCESSED`]. Its value is the reason why the write was refused.
 pub const REASON_HEADER: &str = "cairn-reason";
 
 impl fmt::Display for Error {

@@ -9,9 +9,10 @@
 //! | greater than `key`     | `key` up to, not including   | [`KeyRange::Range`]   |
 //! | anything else          | nothing at all               | [`KeyRange::Empty`]   |
 //!
-//! The third and fourth rows are different variants, so that no code can walk an inverted range. All keys are
-//! `From` the smallest key, the single byte 0, since the empty key does not exist. The caller handles an
-//! empty `key`: it is an error for reads and writes, and the smallest key for a watch.
+//! The third and fourth rows are different variants, so that no code can walk an inverted range. The empty
+//! key does not exist, so the smallest key is the single byte 0, and the range of all keys is `From` that
+//! key. The caller must handle a request whose `key` is empty: reads and writes fail, and a watch uses the
+//! smallest key instead.
 
 use std::ops::{Bound, RangeBounds};
 
@@ -48,7 +49,7 @@ impl KeyRange {
         }
     }
 
-    /// The keys from `start` up to but not including `end`, which has no special values here.
+    /// The keys from `start` up to but not including `end`. Unlike `range_end`, `end` has no special values.
     pub fn range(start: Bytes, end: Bytes) -> KeyRange {
         if start < end { KeyRange::Range { start, end } } else { KeyRange::Empty }
     }
@@ -97,13 +98,13 @@ impl KeyRange {
         matches!(self, KeyRange::Empty)
     }
 
-    /// Whether a key is in both ranges.
+    /// Whether the two ranges have at least one key in common.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         let first = self.start().max(other.start());
         self.contains(first) && other.contains(first)
     }
 
-    /// The smallest key that may be in the range; the empty string when there is none.
+    /// The smallest key that may be in the range. For [`KeyRange::Empty`], this is the empty string.
     pub fn start(&self) -> &[u8] {
         match self {
             KeyRange::Key(start) | KeyRange::Range { start, .. } | KeyRange::From(start) => start,

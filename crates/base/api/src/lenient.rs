@@ -31,7 +31,8 @@ pub(crate) enum Root {
 
 /// The rewritten message. None if etcd cannot decode it either.
 pub(crate) fn rewrite(data: &[u8], root: Root) -> Option<Vec<u8>> {
-    // Each level of nested transactions is two messages: a `TxnRequest` and a `RequestOp`.
+    // Each level of nested transactions is two messages: a `TxnRequest` and a `RequestOp`. The added 2 leaves
+    // room for the other messages on the path to the innermost operation's fields.
     rewrite_message(data, root as usize, 2 * TXN_DEPTH_IN_LOG + 2)
 }
 

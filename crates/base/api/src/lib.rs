@@ -63,8 +63,8 @@ pub mod tenants;
 mod txn_request;
 pub mod undo;
 
-/// The metadata with which a client asks for a snapshot even if the member's data differs from the
-/// majority's.
+/// The name of the gRPC header with which a client asks for a snapshot even if the member's data differs from
+/// the majority's.
 pub const DIFFERING_DATA_HEADER: &str = "cairn-accept-differing-data";
 
 pub use human_size::{binary_size, human_size};

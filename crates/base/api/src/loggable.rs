@@ -36,7 +36,7 @@ impl Fields {
     }
 }
 
-/// Bytes in quotation marks. Unprintable ones are octal numbers.
+/// Puts bytes in quotation marks. An unprintable byte becomes an escape such as `\n` or the octal `\001`.
 fn quoted(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
     text.push('"');
@@ -141,8 +141,9 @@ fn compare(compare: &Compare) -> String {
     fields.bytes("range_end", &compare.range_end).0
 }
 
-/// Formats a request in the Raft log. For commands that do not concern keys or leases, only the command's
-/// name and the user or role appear.
+/// Formats a request in the Raft log: its header, and its *command*, which is the one operation that the
+/// request holds. Commands for users and roles show only names and the type of a permission, so that no
+/// password or token appears.
 pub fn raft(request: &InternalRaftRequest) -> String {
     let header = request.header.as_ref();
     let header = Fields::default()
@@ -163,7 +164,8 @@ fn described<T>(command: &T, describe: impl Fn(&T) -> String) -> String {
 }
 
 fn command(request: &InternalRaftRequest) -> String {
-    /// Describes the first of these fields that is set, after its name.
+    /// Takes fields of `request`, each with a function that describes it. Returns the name and the
+    /// description of the first field that is set.
     macro_rules! describe_first_set {
         ($($field:ident: $describe:expr,)+) => {
             $(if let Some(command) = &request.$field {

@@ -48,7 +48,8 @@ pub enum ResponseSize {
     /// The response is one page of results, of about a mebibyte. That memory is reserved before the RPC
     /// starts.
     Page,
-    /// A list of users, roles or permissions, which is measured and reserved before the RPC starts.
+    /// The response is a list of users, roles or permissions. Its size is measured, and that memory reserved,
+    /// before the RPC starts.
     Names,
     /// The response can have any size. The RPC reads the data in parts, and reserves the memory for each part
     /// first.
@@ -227,13 +228,13 @@ impl Method {
         self.row().1
     }
 
-    /// The paths of the JSON gateway, below `/v3/`. Empty if it is served only by gRPC.
+    /// The paths of the JSON gateway, below `/v3/`. Empty if the RPC is served only by gRPC.
     pub const fn json_paths(self) -> &'static [&'static str] {
         self.row().3
     }
 
-    /// Whether the access log and `cairn top` count the RPC as a write. For an RPC that names keys, the
-    /// request decides instead.
+    /// Whether the access log and `cairn top` count the RPC as a write. For an RPC that names keys, such as
+    /// `Txn`, they go by whether the particular request writes.
     pub const fn writes(self) -> bool {
         self.has(WRITES)
     }

@@ -127,8 +127,8 @@ problems! {
 }
 
 impl Kind {
-    /// The problems that the metric `cairn_problem` lacks, since their alert rules compare several processes
-    /// or read other metrics.
+    /// The problems that only an observer outside the member can detect. The metric `cairn_problem` lacks
+    /// them, so their alert rules compare several processes or read other metrics.
     pub const OUTSIDE: &[Kind] = &[
         Kind::ClusterDown,
         Kind::MemberDown,
@@ -220,7 +220,8 @@ impl Problem {
         self.name == kind.name()
     }
 
-    /// The severity that the reporter gave the problem. An unknown severity counts as a warning.
+    /// Parses the problem's field `severity`, so that problems can be ranked. An unknown severity counts as a
+    /// warning.
     pub fn rank(&self) -> Severity {
         let known = [Severity::Critical, Severity::Error].into_iter().find(|one| one.name() == self.severity);
         known.unwrap_or(Severity::Warning)

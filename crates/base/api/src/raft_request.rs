@@ -164,7 +164,8 @@ fn zeros(length: usize) -> Arc<[u8]> {
 }
 
 /// Decodes a request in the log. Its transactions may be nested deeper than those of clients, since etcd's
-/// members have other limits. They need a stack of [`crate::limits::TXN_STACK_BYTES`].
+/// members have other limits. Decoding such a transaction needs a stack of
+/// [`crate::limits::TXN_STACK_BYTES`].
 ///
 /// # Errors
 /// The bytes are not an `InternalRaftRequest`, even for the more lenient decoder of etcd 3.5.
@@ -199,8 +200,8 @@ fn decode_strictly(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeErro
 
 /// Whether an encoded request is a write whose cost does not depend on the stored data. Two shapes qualify.
 /// One is a put with only a key, a value and a lease. The other is Kubernetes' update: a transaction that
-/// compares the `mod_revision` of one key, and then runs such a put, or else at most a get of one key.
-/// Returns false if the fields are not in the order of their numbers.
+/// compares the `mod_revision` of one key, has such a put as its success branch, and has at most a get of one
+/// key as its failure branch. Returns false if the fields are not in the order of their numbers.
 pub fn is_simple_write(data: &[u8]) -> bool {
     // The patterns are protobuf field numbers: 1 to 3 of a put are its key, value and lease, and 1 of a get
     // is its key.
@@ -209,7 +210,8 @@ pub fn is_simple_write(data: &[u8]) -> bool {
     match fields(data).next().flatten() {
         Some((PutRequest::FIELD, put)) => is_put(put),
         // At most one comparison, and one operation in each branch: the n-th field must have the number n. In
-        // a comparison, 2 is the target, 3 the key, and 6 the `mod_revision`.
+        // a comparison, 2 is the target, 3 the key, and 6 the `mod_revision`. In an operation, 1 is a get and
+        // 2 a put.
         Some((TxnRequest::FIELD, txn)) => (1..).zip(fields(txn)).all(|part| match part {
             (1, Some((1, compare))) => fields(compare).all(|field| match field {
                 Some((2, target)) => target == [CompareTarget::Mod as u8],
@@ -224,14 +226,14 @@ pub fn is_simple_write(data: &[u8]) -> bool {
 }
 
 /// Iterates over the numbers and contents of a message's fields. Yields `None` for a malformed field or
-/// another wire type, and the caller must stop there.
+/// a wire type other than varint and length-delimited, and the caller must stop there.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, &[u8])>> {
     fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
         let (field, wire) = encoding::decode_key(message).ok()?;
-        let before = *message;
+        let from_varint = *message;
         let number = encoding::decode_varint(message).ok()?;
         match wire {
-            WireType::Varint => Some((field, &before[..before.len() - message.len()])),
+            WireType::Varint => Some((field, &from_varint[..from_varint.len() - message.len()])),
             WireType::LengthDelimited => Some((field, message.split_off(..usize::try_from(number).ok()?)?)),
             _ => None,
         }

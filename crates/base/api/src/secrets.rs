@@ -53,7 +53,7 @@ pub fn place(url: &str) -> String {
     }
 }
 
-/// Hides the URLs with secrets in an error message.
+/// Replaces each word of an error message that is a URL with secrets. PEM text is not hidden here.
 pub fn in_message(message: &str) -> String {
     let is_gap = |letter: char| letter.is_whitespace() || letter == '"';
     let pieces = message.split_inclusive(is_gap).flat_map(|piece| {
@@ -74,7 +74,8 @@ pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
         let body = word.trim_start_matches('-');
         let is_flag = body.len() < word.len();
         let text = match body.split_once('=') {
-            // With an empty value, `is_secret` checks only the flag's name.
+            // The word is part of a PEM key, or the value of a flag that is always secret. Given an empty
+            // value, `is_secret` checks only the flag's name.
             _ if is_after_pem || !flag.is_empty() && is_secret(&flag, "") => HIDDEN.to_owned(),
             // `--name=value`. A PEM key also begins with dashes and may contain `=`, but is no flag.
             Some((name, value)) if is_flag && !is_pem(&word[..word.len() - value.len()]) => {

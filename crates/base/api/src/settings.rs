@@ -11,8 +11,8 @@ use crate::cairnpb::{Setting, SettingValue, SettingsResponse};
 /// another value.
 const NOTICED_ON_ALL: [&str; 3] = ["auth-token", "max-request-bytes", "max-txn-ops"];
 
-/// The further settings that clients notice on a member. A replica does not use them, or may serve other
-/// clients than the members.
+/// The settings that are compared between members only. A replica ignores some of them. It may have its own
+/// values for the rest, because it can serve different clients than the members do.
 const NOTICED_ON_MEMBERS: [&str; 8] = [
     "auth-token-ttl",
     "auto-compaction-retention",

@@ -31,14 +31,14 @@ const MAX_FINDINGS: usize = 10;
 const SHORTEST_WINDOW: f64 = 5.0;
 
 impl SlowRequest {
-    /// The most requests in the response.
+    /// The maximum number of slow client requests that the response lists.
     pub fn request_limit(&self) -> usize {
         if self.limit == 0 { 20 } else { (self.limit as usize).min(1_000) }
     }
 }
 
-/// Combines the responses of single processes, and finds the causes. `missing` has the other processes, each
-/// as `name: reason`. The result has no header.
+/// Combines the responses of single processes, and finds the causes. `missing` has the processes that did not
+/// respond, each as `name: reason`. The result lists the `limit` slowest requests, and has no header.
 pub fn explain(
     responses: impl IntoIterator<Item = SlowResponse>,
     missing: Vec<String>,
@@ -72,7 +72,8 @@ pub fn explain(
     all
 }
 
-/// The findings of all windows. One that repeats is listed once, as it was last seen.
+/// The findings of all windows, newest first. A *finding* names a cause and its subject. A finding that
+/// repeats in several windows is listed once, as it was last seen.
 fn findings(processes: &[ProcessActivity]) -> Vec<Finding> {
     let mut all: Vec<Finding> = Vec::new();
     // Each process lists its windows with the newest first.
@@ -157,7 +158,8 @@ impl<'a> Measured<'a> {
         format!("{} {}", if self.process.is_replica { "replica" } else { "member" }, self.name())
     }
 
-    /// An amount of this window as a rate. For an amount of seconds, that is its share of the time.
+    /// Divides an amount that was measured in this window by the window's length. If the amount is itself a
+    /// time in seconds, the result is the fraction of the window that it fills.
     fn per_second(&self, amount: f64) -> f64 {
         amount / self.activity.seconds.max(SHORTEST_WINDOW)
     }

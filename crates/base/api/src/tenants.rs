@@ -8,16 +8,16 @@ use bytes::Bytes;
 use crate::binary_size;
 use crate::cairnpb::{OverviewResponse, Tenant};
 
-/// The gRPC metadata with which a user with the role `root` reads kept history below the compaction floor, in
-/// ranges and transactions. It also exempts writes from tenants' write rates, and makes a physical compaction
-/// erase kept history. Its value is ignored.
+/// The name of gRPC metadata for users with the role `root`. In a call that has it, ranges and transactions
+/// may read kept history below the compaction floor, writes are exempt from the tenants' write rate limits,
+/// and a physical compaction erases kept history. The value of the metadata is ignored.
 pub const KEPT_HISTORY_HEADER: &str = "cairn-kept-history";
 
-/// The key with which kube-apiservers agree on compactions. It is the only one outside of their
+/// The key with which kube-apiservers agree on compactions. It is their only key outside of their
 /// `--etcd-prefix`.
 pub const COMPACTION_COUNTER: &[u8] = b"compact_rev_key";
 
-/// The percentage of its quota at which a tenant is reported.
+/// A tenant that uses this percentage of its quota is reported as nearly full.
 pub const WARN_PERCENT: i64 = 80;
 
 /// The key that replaces [`COMPACTION_COUNTER`] in the requests of a tenant's user, so that each tenant's
@@ -61,7 +61,7 @@ impl OverviewResponse {
         })
     }
 
-    /// A warning that names the tenant that shortens the kept history.
+    /// A warning if one tenant writes so much that the kept history covers less time for all tenants.
     pub fn history_warning(&self) -> Option<String> {
         let name = &self.history.as_ref()?.shortened_by;
         (!name.is_empty()).then(|| {

@@ -1,8 +1,9 @@
 //! A hand-written `TxnRequest`, whose decoder has its own limit for nested transactions.
 //!
 //! prost decodes at most 100 nested messages, counted from the outermost. In the log a transaction is inside
-//! another message, so one that was accepted from a client might be unreadable there. So nested transactions
-//! are counted here.
+//! another message, so a transaction that was accepted from a client might be unreadable there. This decoder
+//! therefore counts nested transactions itself, and restarts prost's count at each level with
+//! `DecodeContext::default()`.
 
 use bytes::{Buf, BufMut};
 use prost::encoding::{self, DecodeContext, WireType, message};
@@ -23,6 +24,7 @@ pub struct TxnRequest {
     pub failure: Vec<RequestOp>,
 }
 
+// The field numbers of `TxnRequest`.
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
@@ -58,7 +60,8 @@ impl Message for TxnRequest {
     }
 }
 
-/// Decodes a transaction that is a field of another message, with at most `depth` nested transactions.
+/// Decodes a transaction that is a field of another message, with at most `depth` levels of transactions,
+/// including this one.
 pub(crate) fn merge(
     txn: &mut TxnRequest,
     wire: WireType,
@@ -97,7 +100,7 @@ fn merge_field(
         if field != REQUEST_TXN {
             return operation.merge_field(field, wire, buf, context);
         }
-        // If the field is repeated, its messages are merged.
+        // If the field occurs several times in one operation, protobuf requires its messages to be merged.
         let mut nested = match operation.request.take() {
             Some(Request::RequestTxn(nested)) => nested,
             _ => TxnRequest::default(),

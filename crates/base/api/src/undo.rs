@@ -41,7 +41,8 @@ impl PlanSum {
     /// (`restored`). The order of the keys does not matter.
     pub fn add(&mut self, key: &[u8], overwritten: Version<'_>, restored: Version<'_>) {
         self.keys += 1;
-        // The two letters only make the sides hash differently. Changing them would change printed checksums.
+        // The two letters only make a version hash differently as overwritten and as restored. Changing them
+        // would change printed checksums.
         self.overwritten = self.overwritten.wrapping_add(hash(b's', key, overwritten));
         self.restored = self.restored.wrapping_add(hash(b'w', key, restored));
     }
@@ -68,8 +69,8 @@ impl PlanSum {
     }
 }
 
-/// FNV-1a of one side of a change, with the final mix of MurmurHash3. Without that, sums often stay equal
-/// when keys swap values.
+/// FNV-1a of a key and its overwritten or restored version, as the letter `side` indicates, with the final
+/// mix of MurmurHash3. Without the mix, the sums of these hashes often stay equal when keys swap values.
 fn hash(side: u8, key: &[u8], version: Version<'_>) -> u32 {
     let (value, revision) = version.unwrap_or_default();
     let parts: [&[u8]; 5] = [&[side], &(key.len() as u64).to_le_bytes(), key, value, &revision.to_le_bytes()];

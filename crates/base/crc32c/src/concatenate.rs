@@ -1,7 +1,8 @@
 //! Concatenates CRC-32C checksums without their bytes.
 //!
 //! A checksum is a polynomial over GF(2), with x⁰ in its highest bit. Appending `n` bytes multiplies it by
-//! x⁸ⁿ and adds their checksum. The libraries compute that power in each call; here it comes from a table.
+//! x⁸ⁿ and adds their checksum. CRC libraries compute the factor x⁸ⁿ in each call; here it comes from a
+//! table.
 
 use std::sync::LazyLock;
 
@@ -22,7 +23,8 @@ static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
     powers
 });
 
-/// The checksum of two parts, of which the second has `length` bytes.
+/// The checksum of two parts in a row, from their checksums `first` and `second`. The second part has
+/// `length` bytes.
 pub fn concatenate(first: u32, second: u32, length: u32) -> u32 {
     let digits = length.to_le_bytes().into_iter().zip(&*POWERS).filter(|(digit, _)| *digit != 0);
     digits.fold(first, |product, (digit, powers)| multiply(product, powers[usize::from(digit)])) ^ second

@@ -36,9 +36,9 @@ const BUSY_TIME: Duration = Duration::from_millis(150);
 /// A single poll counts for at most this long, so that a pause of the process is not mistaken for load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
 
-/// How often the width may shrink. It is halved until the last period's load, spread over the remaining
-/// threads, averages at least a quarter of [`BUSY_TIME`] per window. So the short peaks of a periodic client
-/// keep no threads in use.
+/// The interval at which the width may shrink. The width is halved until the last period's load, spread over
+/// the remaining threads, averages at least a quarter of [`BUSY_TIME`] per window. So the short peaks of a
+/// periodic client keep no threads in use.
 const SHRINK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The polls between two moves of a task, after [`Threads::shuffle`].
@@ -68,8 +68,8 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A group of threads. Its owner starts each one when it is [needed](Threads::needs).
 pub struct Threads {
     runtimes: Box<[OnceLock<Handle>]>,
-    /// For each thread, the number of [`Threads::probe`] calls since a probe task was sent to it that has not
-    /// run yet.
+    /// For each thread, the number of [`Threads::probe`] calls for which its probe task has been waiting to
+    /// run. Zero if no probe task waits.
     probes: Box<[Arc<AtomicU64>]>,
     /// The number of threads that have called [`Threads::enter`].
     entered: AtomicUsize,
@@ -157,8 +157,9 @@ impl Threads {
         });
     }
 
-    /// Detects blocked threads: sends each running thread a trivial task, and returns the most ticks for
-    /// which such a task has been waiting. Call it once per tick. It wakes no idle thread.
+    /// Detects blocked threads: sends a trivial *probe task* to each thread that is not idle, and returns the
+    /// longest wait of such a task, in ticks. A *tick* is the fixed interval at which the caller must call
+    /// this method. No idle thread is woken.
     pub fn probe(&self) -> u64 {
         let probe = |(runtime, ticks): (&Handle, &Arc<AtomicU64>)| {
             // tokio increments this count both when the thread parks and when it wakes, so it is odd while
@@ -202,8 +203,8 @@ impl Threads {
             }
             (load_period.since, load_period.load) = (now, Duration::ZERO);
         }
-        // A window that began before the last widening includes tasks that have moved away since, so it must
-        // not widen again.
+        // A window that began before the last widening includes the load of tasks that have moved away since.
+        // Such a window must not cause another widening.
         let widens = load >= BUSY_TIME && start >= load_period.widened;
         self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
         if widens {

@@ -95,7 +95,8 @@ pub enum SetError {
     /// No failpoint has this name.
     #[error("failpoint {0:?} does not exist")]
     UnknownName(String),
-    /// The terms are not in gofail's syntax.
+    /// The terms are not in gofail's syntax. *Terms* are gofail's word for the actions of a failpoint, such
+    /// as `sleep("200ms")`.
     #[error("could not parse {terms:?} of failpoint {name}")]
     Terms {
         /// The name of the failpoint.
@@ -108,7 +109,7 @@ pub enum SetError {
 /// Sets failpoints from the value of `GOFAIL_FAILPOINTS`.
 ///
 /// # Errors
-/// The part that is invalid.
+/// A [`SetError`] for the first setting that is invalid.
 pub fn set_all(settings: &str) -> Result<(), SetError> {
     for setting in settings.split(';').filter(|setting| !setting.is_empty()) {
         let (name, terms) = setting.split_once('=').ok_or_else(|| SetError::Syntax(setting.to_owned()))?;
@@ -137,7 +138,8 @@ impl Points {
             Some(Action::Return(text)) => return (Duration::ZERO, Some(text)),
             Some(Action::Panic(text)) => {
                 eprintln!("panic: failpoint panic: {}", text.as_deref().unwrap_or(name));
-                // A panic would end only this thread, and run destructors.
+                // A Go panic ends the whole process. A Rust panic would end only this thread, and run
+                // destructors, so the process exits instead.
                 std::process::exit(PANIC_EXIT_STATUS);
             }
         }

@@ -4,7 +4,7 @@
 //! ```text
 //! panic                        each time
 //! 3*sleep(100)->return("x")    three times 100 ms, then an error
-//! 50%sleep("1.5s")->off        every other time, by chance
+//! 50%sleep("1.5s")->off        1.5 s with a chance of 50%, else nothing
 //! ```
 
 use std::time::Duration;
@@ -70,7 +70,7 @@ impl Terms {
         &self.text
     }
 
-    /// The number of actions so far.
+    /// The number of hits so far for which a term was chosen.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
@@ -102,8 +102,8 @@ fn conditions(mut text: &str) -> Option<(Vec<Condition>, &str)> {
     Some((conditions, text))
 }
 
-/// Parses an action's optional argument in parentheses. Returns the argument with whether it was quoted, and
-/// the rest of the text.
+/// Parses an action's optional argument in parentheses. Returns the argument as `(text, is_quoted)`, and the
+/// rest of the text. Returns `None` if the parenthesis is not closed.
 fn value(text: &str) -> Option<(Option<(&str, bool)>, &str)> {
     let Some(inner) = text.strip_prefix('(') else { return Some((None, text)) };
     if let Some(quoted) = inner.strip_prefix('"') {

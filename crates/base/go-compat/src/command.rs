@@ -2,7 +2,8 @@
 
 use crate::flags::{Flag, HELP, usages};
 
-/// A command, or a family of commands. `R` is a function that runs one.
+/// A command, or a family of commands. A *family* only groups subcommands. `R` is the type of the function
+/// that runs a command.
 pub struct Command<R: 'static> {
     /// The usage line without the parent commands. Its first word is the name.
     pub usage: &'static str,
@@ -54,7 +55,7 @@ impl<R> Command<R> {
         self.usage.split(' ').next().unwrap_or_default()
     }
 
-    /// The subcommand with this name, or the only one with this prefix.
+    /// The subcommand that is named `word`, or else the only subcommand whose name begins with `word`.
     fn next(&self, word: &str) -> Option<&'static Command<R>> {
         let exact = self.below.iter().find(|command| command.name() == word);
         exact.or_else(|| {
@@ -71,8 +72,8 @@ impl<R> Command<R> {
     }
 }
 
-/// Follows the names in a command line. Returns the commands on the way, the root first, and the rest of the
-/// line.
+/// Finds the subcommand that a command line names. Returns its *path*, which is the commands from `root` down
+/// to that subcommand, and the line without their names.
 pub fn find<R>(root: &'static Command<R>, line: &[String]) -> (Vec<&'static Command<R>>, Vec<String>) {
     let mut path = vec![root];
     let mut line = line.to_vec();
@@ -112,7 +113,7 @@ pub fn arguments<R>(path: &[&'static Command<R>], line: &[String]) -> Vec<usize>
     found
 }
 
-/// The flags of the last command in a path.
+/// All flags that the last command in a path accepts: its own, the inherited ones and `--help`.
 pub fn known<R>(path: &[&'static Command<R>]) -> Vec<&'static Flag> {
     let own = path.last().into_iter().flat_map(|command| command.flags);
     let shared = path.iter().rev().flat_map(|command| command.shared);

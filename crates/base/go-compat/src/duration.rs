@@ -105,7 +105,8 @@ fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str)
         "" => Ok(0),
         _ => digits.parse::<i128>().map_err(|_| ParseError::Invalid),
     };
-    // Further decimal places are below a nanosecond even for a week, and could overflow.
+    // Decimal places after the 18th are dropped. They amount to less than a nanosecond even if the unit is a
+    // week, and could overflow the multiplication below.
     let fraction = &fraction[..fraction.len().min(18)];
     let scale = 10_i128.pow(fraction.len() as u32);
     let whole = digits(whole)?.checked_mul(unit);
@@ -140,7 +141,7 @@ pub fn show(nanos: i64) -> String {
     text + &seconds + "s"
 }
 
-/// `size / unit`, with as many decimal places as needed.
+/// Formats `size / unit` with as many decimal places as needed. `unit` is a power of ten.
 fn decimal(size: u64, unit: u64) -> String {
     let places = unit.ilog10() as usize;
     let fraction = format!("{:0places$}", size % unit);

@@ -123,7 +123,7 @@ pub struct Flags {
     known: Vec<&'static Flag>,
     /// The effective value of each flag that was given.
     given: BTreeMap<&'static str, String>,
-    /// Every value as it was written, in order.
+    /// Every given value with the name of its flag, in order. The values of a repeated flag stay separate.
     written: Vec<(&'static str, String)>,
 }
 
@@ -252,9 +252,9 @@ impl Flags {
             _ => value.to_owned(),
         };
         match self.given.get_mut(flag.name) {
-            Some(before) if flag.kind == Kind::Words && !before.is_empty() => {
-                before.push(',');
-                before.push_str(&value);
+            Some(list) if flag.kind == Kind::Words && !list.is_empty() => {
+                list.push(',');
+                list.push_str(&value);
             }
             _ => {
                 self.given.insert(flag.name, value);
@@ -263,7 +263,7 @@ impl Flags {
         Ok(())
     }
 
-    /// True if the flag was given, even with its default.
+    /// True if the flag was given, even if its value equals the default.
     pub fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
@@ -274,7 +274,7 @@ impl Flags {
         self.given.get(name).map_or_else(default, String::as_str)
     }
 
-    /// The values of a flag that can be repeated, as they were written.
+    /// The values of a flag that can be repeated, one for each time that the flag was given.
     pub fn each(&self, name: &str) -> Vec<&str> {
         self.written.iter().filter(|(flag, _)| *flag == name).map(|(_, value)| value.as_str()).collect()
     }

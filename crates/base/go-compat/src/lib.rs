@@ -80,7 +80,8 @@ static HEX_ESCAPES: [[u8; 4]; 256] = {
     table
 };
 
-/// The text of each byte that is not part of a longer character, with its length.
+/// For each byte that is not part of a multi-byte character: its quoted text, padded to four bytes, and the
+/// length of that text without the padding.
 static QUOTED_BYTES: [([u8; 4], u8); 256] = {
     let mut table = [([0; 4], 0); 256];
     let mut byte = 0;
@@ -96,13 +97,14 @@ static QUOTED_BYTES: [([u8; 4], u8); 256] = {
     table
 };
 
-/// The character that these bytes begin with, if they begin with a valid one of several bytes.
+/// The valid multi-byte UTF-8 character at the start of `bytes`, if there is one.
 fn first_multibyte_char(bytes: &[u8]) -> Option<char> {
     let length = bytes.first()?.leading_ones() as usize;
     str::from_utf8(bytes.get(..length)?).ok()?.chars().next()
 }
 
-/// Writes a character other than ASCII, or its escape. Returns the number of bytes.
+/// Writes a non-ASCII character to the start of the buffer `room`, as an escape unless it is printable.
+/// Returns the number of bytes written.
 fn write_multibyte_char(letter: char, room: &mut [u8]) -> usize {
     if is_printable(letter) {
         return letter.encode_utf8(room).len();
@@ -115,12 +117,13 @@ fn write_multibyte_char(letter: char, room: &mut [u8]) -> usize {
     2 + digits
 }
 
-/// Whether Go prints the character unescaped. Rust's `escape_debug` escapes the same characters, except at
-/// the beginning of a string, so the character is tested after an `a`.
+/// Whether Go prints the character unescaped. Rust's `escape_debug` escapes the same characters as Go, except
+/// at the beginning of a string. So the test escapes the pair of an `a` and the character: if the result
+/// still has two characters, nothing was escaped.
 fn is_printable(letter: char) -> bool {
     let mut pair = [b'a'; 5];
     let length = 1 + letter.encode_utf8(&mut pair[1..]).len();
-    // The first test is much quicker, and enough for most text.
+    // `is_alphabetic` is much quicker than `escape_debug`, and enough for most text.
     letter.is_alphabetic()
         || str::from_utf8(&pair[..length]).is_ok_and(|pair| pair.escape_debug().count() == 2)
 }
@@ -131,6 +134,8 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut bytes = Vec::new();
     loop {
         let plain = rest.bytes().position(|byte| matches!(byte, b'"' | b'\n' | b'\\'))?;
+        // Append the text before that byte. `write_bytes` restores any non-UTF-8 bytes that the module `text`
+        // has encoded in it.
         crate::text::write_bytes(&rest[..plain], &mut bytes);
         let end = rest.as_bytes()[plain];
         rest = &rest[plain + 1..];
@@ -201,7 +206,7 @@ pub fn json_string(text: &str) -> String {
     json + "\""
 }
 
-/// A text that is not an integer of the wanted range, like Go's `strconv.NumError`.
+/// The error for a text that is not an integer, or whose value is out of range, like Go's `strconv.NumError`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("strconv.{function}: parsing {}: {cause}", quote(.text.as_bytes()))]
 pub struct NumberError {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 
-/// Go's content type for texts.
+/// The content type with which Go's servers send plain text.
 pub const TEXT: &str = "text/plain; charset=utf-8";
 
 /// A response with a body, whose content type is `kind`.

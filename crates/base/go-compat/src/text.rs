@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-/// The character for byte 0.
+/// The code point that stands in for byte 0. The stand-in for byte `n` is `n` code points higher.
 const FIRST_STAND_IN: u32 = 0x10_ff00;
-/// In UTF-8, each of the 256 characters begins with this byte.
+/// In UTF-8, each of the 256 stand-ins begins with this byte.
 const FIRST_BYTE: u8 = 0xf4;
 
 /// Converts bytes to a string.
@@ -41,7 +41,7 @@ pub fn bytes(text: &str) -> Bytes {
     bytes.into()
 }
 
-/// Appends the result of [`bytes`].
+/// Converts `text` as the function [`bytes`] does, and appends the result to the vector.
 pub(crate) fn write_bytes(text: &str, bytes: &mut Vec<u8>) {
     if !text.as_bytes().contains(&FIRST_BYTE) {
         return bytes.extend_from_slice(text.as_bytes());

@@ -1,12 +1,12 @@
-//! The frames in which Kubernetes 1.38 stores compressed objects (KEP-6264). Encryption, if any, is around
-//! the frame.
+//! The frames in which Kubernetes 1.38 stores compressed objects (KEP-6264). If the API server also encrypts
+//! objects, it encrypts the whole frame.
 //!
 //! | bytes | content |
 //! |---|---|
 //! | 4 | [`MAGIC`] |
 //! | 1 | [`STORED`] or [`DEFLATE`] |
 //! | 4 | the CRC-32C of all other bytes, little-endian |
-//! | rest | the object as it is; or its length as a varint, and a raw DEFLATE stream |
+//! | rest | for [`STORED`], the object as it is; for [`DEFLATE`], the object's length as a varint, and then a raw DEFLATE stream |
 
 use flate2::{Decompress, FlushDecompress, Status};
 

@@ -73,8 +73,8 @@ impl Container {
         Path::parse(&self.root, key).is_some_and(|path| Container::around(&path).contains(self))
     }
 
-    /// The key of a Namespace's default ServiceAccount. Kubernetes recreates that unless the Namespace is
-    /// terminating.
+    /// The key of a Namespace's default ServiceAccount. Kubernetes recreates this ServiceAccount unless the
+    /// Namespace is terminating.
     pub fn default_account(&self) -> Option<Vec<u8>> {
         self.is_namespace.then(|| self.below_root(&format!("serviceaccounts/{}/default", self.name)))
     }

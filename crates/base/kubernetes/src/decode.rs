@@ -140,7 +140,8 @@ fn time(bytes: &[u8], precision: SecondsFormat) -> Option<Value> {
     Some(time.to_rfc3339_opts(precision, true).into())
 }
 
-/// A value of unknown type: text, a message or base64, whichever fits first.
+/// Converts a value of unknown type. A number stays a number. Bytes become text, a message or base64,
+/// whichever fits first.
 fn guess_value(value: Wire<'_>, depth: usize) -> Value {
     let bytes = match value {
         Wire::Number(number) => return number.cast_signed().into(),

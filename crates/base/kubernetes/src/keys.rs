@@ -13,7 +13,8 @@ use crate::{Owner, Stored};
 /// The default of the API server's `--etcd-prefix`.
 pub const ROOT: &str = "/registry/";
 
-/// The key prefixes (*folders*) that are not named after their resource, each with that resource.
+/// A *folder* is the key prefix, below the root, of all objects of one resource. These are the folders that
+/// are not named after their resource, each with that resource.
 const FOLDERS: [(&str, &str); 5] = [
     ("services/specs/", "services"),
     ("services/endpoints/", "endpoints"),
@@ -128,8 +129,9 @@ impl<'a> Path<'a> {
         (self.group, self.resource) == ("", "events")
     }
 
-    /// The keys at which an owner of this object can be. A reference has neither the owner's plural nor its
-    /// scope, so the plural is guessed, and the owner may be at none of them.
+    /// The keys at which an owner of this object can be. An entry of `ownerReferences` gives neither the
+    /// plural of the owner's kind, nor whether the owner is in a namespace. So the plural is guessed, and the
+    /// owner may be at none of the returned keys.
     pub fn keys_of(&self, owner: &Owner) -> Vec<Vec<u8>> {
         let kind = owner.kind.to_ascii_lowercase();
         let plural = match kind.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
@@ -157,15 +159,16 @@ impl<'a> Path<'a> {
     fn is_of(&self, kind: &str) -> bool {
         let kind = kind.to_ascii_lowercase();
         let (name, group) = kind.split_once('.').unwrap_or((&kind, ""));
-        let is_plural = self.resource.strip_prefix(name).is_some_and(|end| ["", "s", "es"].contains(&end))
+        // Whether the resource is `name` itself, or the plural of `name`.
+        let matches_name = self.resource.strip_prefix(name).is_some_and(|end| ["", "s", "es"].contains(&end))
             || name.strip_suffix('y').is_some_and(|stem| self.resource.strip_prefix(stem) == Some("ies"));
         // The keys of built-in kinds do not have their group.
         let is_built_in = !group.contains('.') || group.ends_with(".k8s.io");
-        let is_short = || {
+        let is_short_name = || {
             (self.group.is_empty() || self.group.ends_with(".k8s.io"))
                 && SHORT_NAMES.split(' ').any(|pair| pair.split_once('=') == Some((name, self.resource)))
         };
-        (is_plural || is_short())
+        (matches_name || is_short_name())
             && (group.is_empty() || group == self.group || self.group.is_empty() && is_built_in)
     }
 }
@@ -175,11 +178,12 @@ impl<'a> Path<'a> {
 pub struct Selection {
     /// The API server's `--etcd-prefix`, with a slash at its end.
     pub root: Vec<u8>,
-    /// Only this Namespace and the objects in it, unless it is empty.
+    /// Selects only this Namespace and the objects in it. An empty string selects regardless of the
+    /// namespace.
     pub namespace: String,
-    /// Only objects of these kinds, unless there is none.
+    /// Selects only objects of these kinds. An empty list selects all kinds.
     pub kinds: Vec<String>,
-    /// No key with one of these prefixes.
+    /// Keys with one of these prefixes are never selected.
     pub excluded: Vec<Vec<u8>>,
 }
 

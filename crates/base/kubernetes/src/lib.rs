@@ -48,7 +48,8 @@ const ENCRYPTED: &[u8] = b"k8s:enc:";
 /// Unchanged lines around a change in a diff.
 const CONTEXT: usize = 3;
 
-/// After this time a diff is finished with more changed lines than necessary.
+/// The time limit of the search for a minimal diff. After that time, the diff may show more changed lines
+/// than necessary.
 const DIFF_TIME: Duration = Duration::from_secs(1);
 
 /// Which of the parts that are hidden by default should be shown.
@@ -74,8 +75,8 @@ pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED)
 }
 
-/// The provider, version and name of the key that encrypts a value, such as `aescbc:v1:key1`. With KMS it is
-/// the plugin's name.
+/// The provider, version and name of the key that encrypts a value, such as `aescbc:v1:key1`. With the
+/// provider KMS, the last part is the plugin's name instead.
 pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
     let rest = value.strip_prefix(ENCRYPTED)?;
     let (end, _) = rest.iter().enumerate().filter(|(_, byte)| **byte == b':').nth(2)?;
@@ -100,8 +101,8 @@ pub fn can_render(value: &[u8]) -> bool {
     Stored::parse(value).is_some()
 }
 
-/// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be
-/// shown.
+/// Renders a stored value. Returns `None` if the value is not a Kubernetes object. Also returns `None` for a
+/// damaged value if `show.secrets` is set, because its only rendering is a line that hides it.
 pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
     Stored::parse(value)?.render(None, show)
 }
@@ -205,7 +206,7 @@ impl<'a> Stored<'a> {
                 let provider = bytes.iter().take(20).take_while(|byte| byte.is_ascii_alphanumeric());
                 let provider: String = provider.copied().map(char::from).collect();
                 let has_changed = matches!(previous, Some(Self::Encrypted(old)) if *old != bytes);
-                // The text is such as `120 bytes, changed`.
+                // `size` is a text such as `120 bytes, changed`.
                 let size = mask::describe(bytes.len(), has_changed);
                 let yaml = format!("# Encrypted by the Kubernetes API server with {provider} ({size})\n");
                 return Some(Rendered { yaml, has_secrets: false });

@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 /// The annotation in which `kubectl apply` keeps a copy of the object, data included.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The name prefixes of the annotations that are shown. Any other annotation can be a copy of the data, which
-/// deployment tools keep.
+/// The name prefixes of the annotations that are shown. Any other annotation is hidden, because deployment
+/// tools keep copies of a Secret's data in annotations.
 const HARMLESS_ANNOTATIONS: [&str; 3] =
     ["kubernetes.io/service-account.", "meta.helm.sh/", "cert-manager.io/"];
 
@@ -17,19 +17,20 @@ pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
     object.get("kind").is_some_and(|kind| kind == "Secret")
 }
 
-/// Whether a value that cannot be decoded may be the remains of a Secret. Its kind can be in the part that is
-/// lost.
+/// Whether a value that cannot be decoded may be a damaged Secret. The damage may have destroyed the field
+/// `kind`, so all protobuf counts, and so does JSON that looks like an object with Secret data.
 pub(crate) fn may_be_secret(value: &[u8]) -> bool {
     let has =
         |text: &[u8]| value.contains(&text[0]) && value.windows(text.len()).any(|window| window == text);
-    // The second pattern is the field `kind: "Secret"` in protobuf.
+    // `MAGIC` begins Kubernetes' protobuf values, and `\x12\x06Secret` is the field `kind: "Secret"` in
+    // protobuf.
     let is_protobuf = value.starts_with(crate::decode::MAGIC) || has(b"\x12\x06Secret");
     let has_data = || has(b"\"data\"") || has(b"\"stringData\"") || has(LAST_APPLIED.as_bytes());
     is_protobuf || (has(b"\"apiVersion\"") || has(b"\"Secret\"")) && has_data()
 }
 
-/// Replaces each secret value by its size. A value that differs from the one in `previous` is marked, so that
-/// a diff shows it.
+/// Replaces each confidential value of a Secret by its size. `previous` is an earlier version of the Secret.
+/// A value that differs from the one in `previous` is marked, so that a diff shows it.
 pub(crate) fn secret(object: &mut Map<String, Value>, previous: Option<&Map<String, Value>>) {
     for (name, value) in object {
         let old = previous.and_then(|previous| previous.get(name));

@@ -27,7 +27,8 @@ pub struct Owner {
     pub api_version: String,
     /// The owner's kind, such as `ReplicaSet`.
     pub kind: String,
-    /// The owner's name. Its namespace is that of the object, if it has one.
+    /// The owner's name. If the owner's kind is namespaced, the owner is in the namespace of the owned
+    /// object.
     pub name: String,
 }
 
@@ -47,6 +48,7 @@ pub fn metadata(value: &[u8]) -> Option<Metadata> {
 /// Reads the metadata of an object in protobuf. The field numbers are those of `ObjectMeta` and
 /// `OwnerReference`. Every stored kind has its metadata in field 1.
 fn of_protobuf(envelope: &[u8]) -> Option<Metadata> {
+    // The envelope holds the API version, the kind and the encoded object.
     let (_, _, content) = decode::envelope(envelope)?;
     let content = wire::fields(content)?;
     let metadata = wire::fields(messages(&content, 1).last()?)?;

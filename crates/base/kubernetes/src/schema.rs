@@ -8,7 +8,8 @@
 //!
 //! A field is `number:name:type`. A field without a name is inlined into its parent, and one with `?` is
 //! omitted when it has its zero value, although Go does encode that value in protobuf. `[]` marks a list and
-//! `{}` a map with string keys. A message of another section is written as `v1.PodSpec`.
+//! `{}` a map with string keys. A line in brackets begins a *section*. A type from another section has that
+//! section as a prefix, as in `v1.PodSpec`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -36,6 +37,7 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) omit_zero: bool,
     pub(crate) shape: Shape,
+    /// The type of the field's value, or of the items of its list or map. It is not a Kubernetes kind.
     pub(crate) kind: Type,
 }
 

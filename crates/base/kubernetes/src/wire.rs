@@ -31,7 +31,8 @@ pub(crate) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
     Some(fields)
 }
 
-/// The bytes of field `wanted`; empty if it is absent.
+/// The bytes of the last field whose field number is `wanted`; empty if there is no such field, or if it
+/// holds a number.
 pub(crate) fn bytes<'a>(fields: &[(u32, Wire<'a>)], wanted: u32) -> &'a [u8] {
     match fields.iter().rfind(|(number, _)| *number == wanted) {
         Some((_, Wire::Bytes(bytes))) => bytes,
@@ -39,7 +40,8 @@ pub(crate) fn bytes<'a>(fields: &[(u32, Wire<'a>)], wanted: u32) -> &'a [u8] {
     }
 }
 
-/// The signed number in field `wanted`; 0 if it is absent.
+/// The signed value of the last field whose field number is `wanted`; 0 if there is no such field, or if it
+/// holds bytes.
 pub(crate) fn number(fields: &[(u32, Wire<'_>)], wanted: u32) -> i64 {
     match fields.iter().rfind(|(number, _)| *number == wanted) {
         Some((_, Wire::Number(number))) => number.cast_signed(),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
-/// YAML requires `? ` before a longer key.
+/// The longest key, in bytes, that is printed as `key:`. YAML requires `? ` before a longer key.
 const MAX_IMPLICIT_KEY: usize = 1024;
 
 pub(crate) fn document(object: &Map<String, Value>) -> String {
@@ -127,8 +127,8 @@ fn is_plain(text: &str) -> bool {
         && text.chars().all(is_visible)
 }
 
-/// Whether YAML 1.1 or 1.2 could read the text as a number or a timestamp. Quantities and IP addresses are
-/// neither.
+/// Whether YAML 1.1 or 1.2 could read the text as a number or a timestamp. Kubernetes quantities such as
+/// `100Mi`, and IP addresses, are neither.
 fn is_number_or_date(text: &str) -> bool {
     let digits = text.trim_start_matches(['+', '-']).replace(['_', ':'], "");
     let is_number = digits.starts_with(|first: char| first.is_ascii_digit() || first == '.')

@@ -42,7 +42,7 @@ pub enum Advice {
     DontNeed,
 }
 
-/// How long this thread has waited for a core; zero if the system does not report it.
+/// How long this thread has waited for a CPU core in total; zero if the system does not report it.
 pub fn preempted_time() -> Duration {
     thread_local! {
         static SCHEDULER_TIMES: Option<File> = File::open("/proc/thread-self/schedstat").ok();
@@ -78,7 +78,8 @@ pub fn sync_data(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
 }
 
 /// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can. Fails
-/// with [`io::ErrorKind::StorageFull`] if that would leave less than twice [`SpaceGuard::RESERVE`].
+/// with [`io::ErrorKind::StorageFull`] if `size` more bytes would leave the file system (`space::room`) with
+/// less free space than twice [`SpaceGuard::RESERVE`].
 pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
     unless_throwaway(|| match space::room(file) {
         Some(free) if free < size + 2 * SpaceGuard::RESERVE => Err(Errno::NOSPC.into()),
@@ -87,7 +88,7 @@ pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
 }
 
 /// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems
-/// report a failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or, on Linux, `EUCLEAN`.
+/// report a failed checksum as `EIO`, `EILSEQ`, `EBADMSG` or, on Linux, `EUCLEAN` (`CORRUPT_FILE_SYSTEM`).
 pub fn is_data_lost(error: &io::Error) -> bool {
     let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG];
     Errno::from_io_error(error)

@@ -63,8 +63,8 @@ pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
 }
 
-/// Reads as much as is in the page cache. [`io::ErrorKind::Unsupported`] if the kernel or the file system
-/// cannot do that.
+/// Reads as much as is in the page cache. Fails with [`io::ErrorKind::Unsupported`] if the kernel or the file
+/// system cannot read without waiting for the disk.
 pub(crate) fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> io::Result<usize> {
     match preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
         // A sandbox may forbid a call that it does not know.
@@ -84,7 +84,8 @@ fn file_system(file: &File) -> u32 {
     fs::fstatfs(file).map_or(0, |found| found.f_type as u32)
 }
 
-/// The names of the devices that store a file, below any partitions and volumes; empty if they are not known.
+/// The names of the block devices that store a file: its own device and all that this is built on, with each
+/// partition replaced by its disk. Empty if they are not known.
 pub fn devices_of(file: &File) -> Vec<OsString> {
     let kind = file_system(file);
     if DISKLESS_FILE_SYSTEMS.contains(&kind) {
@@ -130,7 +131,9 @@ pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> 
     let file = File::options().write(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&link)?;
     std::fs::rename(path, watched.join("file"))?;
     std::fs::remove_dir_all(scratch)?;
-    // `ioctl_fionread` returns the bytes of pending inotify events.
+    // `ioctl_fionread` returns the bytes of pending inotify events. No event may be pending while `reader` is
+    // open: that proves that readers delay the event. An event after `reader` is closed proves that it was
+    // the last reader.
     let sees_readers = ioctl_fionread(&events)? == 0;
     drop(reader);
     Ok((sees_readers && ioctl_fionread(&events)? > 0).then_some(file))
@@ -172,7 +175,8 @@ pub fn delay_acknowledgments(socket: BorrowedFd<'_>) {
     let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
 }
 
-/// A pipe for [`splice`]. It holds so many bytes if the system allows that, and otherwise fewer.
+/// Creates a pipe for [`splice`] with a capacity of `bytes`. If the system refuses that capacity, the pipe
+/// keeps the default one.
 pub fn large_pipe(bytes: usize) -> io::Result<(PipeReader, PipeWriter)> {
     let (reader, writer) = io::pipe()?;
     let _ = pipe::fcntl_setpipe_size(&writer, bytes);

@@ -21,7 +21,8 @@ const SLOW: Duration = Duration::from_micros(500);
 /// some file systems.
 const VERY_SLOW: Duration = Duration::from_millis(100);
 
-/// Reads are refused for this multiple of a wait, within a limit.
+/// After a read has waited for the disk, reads are refused for this many times its duration, but for at most
+/// [`LONGEST_PAUSE`]. That period is a *pause*.
 const PAUSE_FACTOR: u32 = 100;
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
@@ -29,7 +30,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct CachedFile {
     file: File,
-    /// Whether the file system can refuse a read.
+    /// Whether the file system supports `RWF_NOWAIT`. Assumed until a read shows otherwise.
     supports_nowait: AtomicBool,
     opened: Instant,
     /// Until when reads are refused, in microseconds since `opened`.

@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use crate::Advice;
 
+/// None: only Linux has an error number for corrupt file system metadata.
 pub(crate) const CORRUPT_FILE_SYSTEM: Option<Errno> = None;
 
 /// Extends the file without reserving space.
@@ -29,12 +30,12 @@ pub fn is_cached(_: &File, _: Range<u64>) -> bool {
     false
 }
 
-/// Fails: the system cannot refuse a read that would wait.
+/// Fails: a read cannot be restricted to the bytes that are in the page cache.
 pub(crate) fn read_cached(_: &File, _: u64, _: &mut [u8]) -> io::Result<usize> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Does nothing: the mount decides about access times.
+/// Does nothing: only the mount options decide whether a read updates the file's access time.
 pub(crate) fn keep_access_time(_: &File) {}
 
 /// Empty: the devices are not known.
@@ -42,7 +43,7 @@ pub fn devices_of(_: &File) -> Vec<OsString> {
     Vec::new()
 }
 
-/// Fails, and leaves the file in place: its readers cannot be seen.
+/// Fails, and leaves the file in place: there is no way to detect whether another process has the file open.
 pub fn remove_and_take(_: &Path, _: &Path) -> io::Result<Option<File>> {
     Err(only_on_linux("checks for readers"))
 }
@@ -55,15 +56,15 @@ pub fn open_direct(_: &Path) -> io::Result<File> {
 /// Does nothing: there are no transparent huge pages.
 pub fn disable_huge_pages() {}
 
-/// Does nothing: a core file limit of 0 is sufficient.
+/// Does nothing: on these systems, a core file limit of 0 is enough to prevent core dumps.
 pub fn forbid_dumps() {}
 
-/// False: there are no capabilities.
+/// False: these systems lack `CAP_IPC_LOCK`, the Linux capability to lock any amount of memory.
 pub fn may_lock_any_memory() -> bool {
     false
 }
 
-/// Fails with `EINVAL`: pages cannot be locked when they are first used.
+/// Fails with `EINVAL`: these systems cannot defer the locking of a page until its first use.
 pub fn lock_memory() -> Result<(), Errno> {
     Err(Errno::INVAL)
 }
@@ -73,7 +74,7 @@ pub fn unlock_memory() -> Result<(), Errno> {
     Err(Errno::INVAL)
 }
 
-/// Does nothing: the system decides when it acknowledges.
+/// Does nothing: the system alone decides when it sends a socket's TCP acknowledgments.
 pub fn delay_acknowledgments(_: BorrowedFd<'_>) {}
 
 /// Fails, since there is no [`splice`].

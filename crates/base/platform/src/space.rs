@@ -63,8 +63,9 @@ fn directory_of(file: &File) -> Option<PathBuf> {
     (path.pop() && path.metadata().ok()?.dev() == device).then_some(path)
 }
 
-/// The bytes by which `file` may grow. For root, the reserved blocks count as free, but only on ext4: Btrfs
-/// reports unusable blocks in the same way.
+/// The bytes by which `file` may grow. If the process runs as root on ext4, the blocks that are reserved for
+/// root count as free, unless [`spare_root_blocks`] was called. Other file systems are excluded, because
+/// Btrfs reports unusable blocks as if they were reserved for root.
 pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
     let disk = directory_of(file).map_or_else(|| rustix::fs::fstatvfs(file), rustix::fs::statvfs);
@@ -110,8 +111,8 @@ impl SpaceGuard {
         &self.file
     }
 
-    /// Fails with [`io::ErrorKind::StorageFull`] if so many more bytes on this disk would certainly reach the
-    /// reserve. Pass a lower bound, never an estimate.
+    /// Fails with [`io::ErrorKind::StorageFull`] if writing `bytes` more would certainly leave less free
+    /// space than the reserve. `bytes` must be a lower bound, never an estimate.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         let needed = self.reserve.saturating_add(if occupies_length(&self.file) { bytes } else { 0 });
         match room(&self.file) {
@@ -122,7 +123,8 @@ impl SpaceGuard {
         }
     }
 
-    /// Fails with [`io::ErrorKind::StorageFull`] if a write of so many bytes could reach the reserve.
+    /// Fails with [`io::ErrorKind::StorageFull`] if a write of `bytes` could leave less free space than the
+    /// reserve. Otherwise it counts the bytes as written.
     pub fn admit(&mut self, bytes: usize) -> io::Result<()> {
         let bytes = bytes as u64;
         while self.credit < bytes {

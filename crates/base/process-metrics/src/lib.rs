@@ -14,59 +14,67 @@ use prometheus::{Counter, Gauge, Registry};
 /// # Panics
 /// The registry has metrics with these names.
 pub fn register(registry: &Registry) {
-    let report = |name: &str, help: &str, value: f64| {
+    let register_gauge = |name: &str, help: &str, value: f64| {
         let gauge = Gauge::new(name, help).expect("a valid metric name");
         gauge.set(value);
         registry.register(Box::new(gauge)).expect("a metric name used once");
     };
-    let counter = |name: &str, help: &str, value: f64| {
+    let register_counter = |name: &str, help: &str, value: f64| {
         let counter = Counter::new(name, help).expect("a valid metric name");
         counter.inc_by(value);
         registry.register(Box::new(counter)).expect("a metric name used once");
     };
     if let Some(stat) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(Stat::parse) {
-        let ticks = rustix::param::clock_ticks_per_second() as f64;
-        counter(
+        let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
+        register_counter(
             "process_cpu_seconds_total",
             "Total user and system CPU time, in seconds.",
-            stat.cpu_ticks as f64 / ticks,
+            stat.cpu_ticks as f64 / ticks_per_second,
         );
-        report("process_virtual_memory_bytes", "Virtual memory size, in bytes.", stat.virtual_bytes as f64);
+        register_gauge(
+            "process_virtual_memory_bytes",
+            "Virtual memory size, in bytes.",
+            stat.virtual_bytes as f64,
+        );
         let resident = stat.resident_pages as f64 * rustix::param::page_size() as f64;
-        report("process_resident_memory_bytes", "Resident memory size, in bytes.", resident);
+        register_gauge("process_resident_memory_bytes", "Resident memory size, in bytes.", resident);
         if let Some(boot) = boot_time() {
-            report(
+            register_gauge(
                 "process_start_time_seconds",
                 "Start time of the process, in seconds since the Unix epoch.",
-                boot + stat.start_ticks as f64 / ticks,
+                boot + stat.start_ticks as f64 / ticks_per_second,
             );
         }
     }
     // An unlimited address space is reported as `u64::MAX`, as in Prometheus' Go client.
-    let most = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
-    report("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.", most as f64);
+    let memory_limit = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
+    register_gauge(
+        "process_virtual_memory_max_bytes",
+        "Limit of virtual memory, in bytes.",
+        memory_limit as f64,
+    );
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         let open = open.count() as f64;
-        report("process_open_fds", "Open file descriptors.", open);
-        report("os_fd_used", "Open file descriptors.", open);
+        register_gauge("process_open_fds", "Open file descriptors.", open);
+        register_gauge("os_fd_used", "Open file descriptors.", open);
     }
     if let Some((received, sent)) =
         fs::read_to_string("/proc/self/net/netstat").ok().as_deref().and_then(octets)
     {
-        counter(
+        register_counter(
             "process_network_receive_bytes_total",
             "Bytes received over IP by all processes in this network namespace.",
             received,
         );
-        counter(
+        register_counter(
             "process_network_transmit_bytes_total",
             "Bytes sent over IP by all processes in this network namespace.",
             sent,
         );
     }
     if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
-        report("process_max_fds", "Maximum number of open file descriptors.", limit as f64);
-        report("os_fd_limit", "Maximum number of open file descriptors.", limit as f64);
+        register_gauge("process_max_fds", "Maximum number of open file descriptors.", limit as f64);
+        register_gauge("os_fd_limit", "Maximum number of open file descriptors.", limit as f64);
     }
 }
 

@@ -34,7 +34,7 @@ use schema::{Field, Type};
 pub enum Style {
     /// By protobuf's mapping, as in the gateway: 64-bit numbers are strings, and enums are names.
     Protobuf,
-    /// As by Go's `encoding/json`, as in etcdctl: both are numbers.
+    /// As by Go's `encoding/json`, as in etcdctl: 64-bit numbers and enums are both written as JSON numbers.
     Go,
     /// Like `Go`, with the IDs of clusters and members as hexadecimal strings.
     GoWithHexIds,
@@ -213,7 +213,8 @@ fn varint(encoded: &mut &[u8]) -> Result<u64, Malformed> {
     decode_varint(encoded).map_err(|_| Malformed)
 }
 
-/// Removes a value from the start of `encoded`. No message has a wire type other than these.
+/// Removes a value from the start of `encoded`. The messages in `proto/` use only the wire types 0 (varint),
+/// 1 (64 bits) and 2 (length-delimited).
 fn take<'a>(wire_type: u64, encoded: &mut &'a [u8]) -> Result<Wire<'a>, Malformed> {
     match wire_type {
         0 => varint(encoded).map(Wire::Number),

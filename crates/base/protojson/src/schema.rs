@@ -16,7 +16,7 @@ use prost_reflect::prost_types::{
 /// protobuf readers, refuse unknown fields.
 const FIELD_OF_ETCD_3_8: (&str, &str) = ("etcdserverpb.ResponseHeader", "leader_id");
 
-/// The fields that `--hex` applies to.
+/// The fields with IDs, which the commands' flag `--hex` prints in hexadecimal.
 const ID_FIELDS: [&str; 3] = ["cluster_id", "member_id", "ID"];
 
 /// The full name and the fields of each message, sorted by name.
@@ -57,8 +57,9 @@ pub(crate) struct Field {
     pub(crate) opening: String,
     pub(crate) kind: Type,
     pub(crate) is_list: bool,
-    /// Whether a zero or an empty value differs from an absent one.
+    /// Whether a zero or an empty value is written too, because it differs from an absent value.
     pub(crate) keeps_default: bool,
+    /// Whether the field is one of [`ID_FIELDS`].
     pub(crate) is_id: bool,
 }
 
@@ -80,7 +81,8 @@ pub(crate) enum Type {
 }
 
 impl Type {
-    /// The wire type of the elements of a packed list; none if lists of this type are not packed.
+    /// The wire type of the elements of a packed list: 0 for varints, and 1 for fixed 64 bits. `None` if
+    /// lists of this type are not packed.
     pub(crate) fn packed_wire_type(&self) -> Option<u64> {
         match self {
             Type::Text | Type::Bytes | Type::Message(_) => None,

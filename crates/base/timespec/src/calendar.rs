@@ -18,7 +18,8 @@ pub(crate) enum Day {
     Latest,
 }
 
-/// Splits `text`, in lower case, into its parts. None if it has another form.
+/// Splits `text`, which must be in lower case, into day, time of day and zone. Returns `None` if the text
+/// does not have that form.
 pub(crate) fn read(text: &str) -> Option<Written> {
     let (day, rest) = day(text);
     let rest = rest.trim_start();
@@ -51,7 +52,9 @@ fn day(text: &str) -> (Day, &str) {
     }
 }
 
+/// Parses a time such as `14:05`, `2:05 pm` or `2pm`.
 fn time_of_day(text: &str) -> Option<NaiveTime> {
+    // `half` is the half of the day: `am` or `pm`.
     let half = ["am", "pm"].into_iter().find_map(|half| Some((text.strip_suffix(half)?.trim_end(), half)));
     let (text, forms) = match half {
         Some((hour, half)) if !hour.contains(':') => (format!("{hour}:00 {half}"), TWELVE_HOURS),

@@ -2,7 +2,8 @@
 
 use go_compat::duration::{SECOND, parse_with_days};
 
-/// The seconds that `text`, in lower case, lies in the past. None if it is not a duration.
+/// Returns how many seconds ago the time in `text` was. `text` must be in lower case, and a leading sign is
+/// ignored. Returns `None` unless `text` is `now` or a duration of at least one second.
 pub(crate) fn ago(text: &str) -> Option<i64> {
     if text == "now" {
         return Some(0);
@@ -27,7 +28,7 @@ fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|letter| !belongs(letter)).unwrap_or(text.len()))
 }
 
-/// The symbol of a unit that may be spelled out.
+/// Converts a spelled-out unit such as `minutes` to its symbol, `m`. Any other text is returned unchanged.
 fn symbol(unit: &str) -> &str {
     match unit {
         "sec" | "secs" | "second" | "seconds" => "s",

@@ -13,7 +13,7 @@
 //! | a day or a time followed by `Z`, `UTC`, `GMT`, `+01:00`, `+0100` or `UTC+1` | in that zone, instead of the machine's |
 //!
 //! A text with two meanings is refused: the hour that repeats when daylight saving time ends, zone names such
-//! as `CST`, months, and dates such as `01/02/2026`.
+//! as `CST`, durations in months, and dates such as `01/02/2026`.
 #![forbid(unsafe_code)]
 
 mod calendar;
@@ -28,6 +28,7 @@ use chrono::{DateTime, Local, NaiveDateTime, Offset as _};
 
 use calendar::{Day, Written};
 
+/// The length of a day, in seconds.
 const DAY: i64 = 86_400;
 
 /// A point in time, and the zone in which it was typed. It prints as `2026-12-20 14:05:00 +01:00`, which
@@ -70,7 +71,8 @@ pub fn parse(text: &str, now: i64) -> Result<Time, Error> {
     }
 }
 
-/// Whether chrono can load the zone that `TZ` names. If it cannot, it uses another one without an error.
+/// Whether chrono can load the zone that `TZ` names. When chrono cannot load a zone, it silently uses another
+/// zone.
 fn is_known_zone(name: &str) -> bool {
     const FOLDERS: [&str; 4] =
         ["/usr/share/zoneinfo", "/share/zoneinfo", "/etc/zoneinfo", "/usr/share/lib/zoneinfo"];
@@ -83,6 +85,8 @@ fn is_known_zone(name: &str) -> bool {
         || FOLDERS.iter().any(|folder| Path::new(folder).join(name).is_file())
 }
 
+/// Whether `text` is a date or a time of day without a zone, so that its meaning depends on the machine's
+/// zone.
 fn needs_zone(text: &str) -> bool {
     calendar::read(&text.trim().to_lowercase()).is_some_and(|written| written.offset.is_none())
 }
@@ -118,6 +122,7 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
     let date = match day {
         Day::Date(date) => date,
         Day::Today => today,
+        // `Latest` means that no day was typed, so the most recent occurrence of the time of day is meant.
         Day::Latest if has_passed() => today,
         Day::Latest | Day::Yesterday => yesterday,
     };
@@ -128,8 +133,8 @@ fn parse_in(text: &str, now: i64, zone: Zone<'_>) -> Result<Time, Error> {
     }
 }
 
-/// The instants at which the clocks of a zone show `shown`, the earliest first: one, or none or two when the
-/// offset changes.
+/// The instants at which the clocks of a zone show `shown`, the earliest first. Normally there is one. There
+/// is none if the clocks skip that time, and there are two if they repeat it.
 fn instants(shown: NaiveDateTime, zone: Zone<'_>, is_relative: bool) -> Vec<Time> {
     let as_utc = shown.and_utc().timestamp();
     let nanos = shown.and_utc().timestamp_subsec_nanos();

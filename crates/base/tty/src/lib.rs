@@ -1,12 +1,12 @@
-//! Keeps the text of users from acting on a terminal or in a shell.
+//! Keeps a terminal or a shell from interpreting text that users have chosen.
 //!
 //! **Problem.** Any client that may write a key, or name a member, chooses bytes that an operator's command
 //! prints. A terminal interprets some of these bytes, and a shell interprets others when the operator pastes
 //! a printed command.
 //!
-//! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a
-//! terminal. So a command need not know which parts of a message are untrusted. Every variable word of a
-//! printed command comes from [`shell::word`].
+//! **Idea.** Everything is printed through a [`Stream`], which escapes the text with [`printable`] if the
+//! stream leads to a terminal. So a command need not know which parts of a message are untrusted. Every
+//! variable word of a printed command comes from [`shell::word`].
 //!
 //! Cairn's own colours and cursor movements are made here, around escaped text.
 //! `crates/cairn/tests/printing.rs` checks that no other crate prints directly, or has escape sequences or

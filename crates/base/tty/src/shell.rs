@@ -6,8 +6,8 @@ use std::path::Path;
 /// terminal acts on.
 pub fn word(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        // `one_line` changes a text only if it has characters that need escaping. Such a text needs the form
-        // `$'…'`.
+        // `one_line` escapes line breaks, tabs and the characters that a terminal acts on. If it changes
+        // nothing, ordinary quotes suffice. All other input needs the form `$'…'`.
         Ok(text) if crate::one_line(text) == text => portable(text),
         _ => {
             let escaped = |byte: &u8| {
@@ -36,6 +36,7 @@ pub fn portable(text: &str) -> String {
     if needs_quotes { format!("'{}'", text.replace('\'', r"'\''")) } else { text.to_owned() }
 }
 
+/// Whether a byte can stand in a shell word without quotes.
 fn is_plain(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"/._-:@%+,=".contains(byte)
 }

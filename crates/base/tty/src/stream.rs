@@ -8,10 +8,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::printable;
 
+/// Whether [`pass_bytes`] has turned escaping off for new streams.
 static PASSES_BYTES: AtomicBool = AtomicBool::new(false);
 
-/// Makes the streams that this process opens from now on pass all bytes to terminals too, as etcd's programs
-/// do.
+/// Turns escaping off for all streams that this process opens from now on. They then write bytes unchanged
+/// even to a terminal, as etcd's programs do.
 pub fn pass_bytes() {
     PASSES_BYTES.store(true, Relaxed);
 }
@@ -58,8 +59,8 @@ impl<T: Write + AsFd> Stream<T> {
         self.is_screen() && std::env::var_os("NO_COLOR").is_none()
     }
 
-    /// Turns escaping off. Use it only for text whose parts are all [`printable`] or
-    /// [`painted`](crate::painted).
+    /// Turns escaping off. Use it only for text whose parts have all been escaped already, by [`printable`]
+    /// or by [`painted`](crate::painted), which also adds a colour.
     #[must_use]
     pub fn unescaped(self) -> Self {
         Stream { escapes: false, ..self }

@@ -265,9 +265,10 @@ impl Target {
 
     /// Reopens the path if it no longer refers to the open file. If that fails, the old file stays in use.
     ///
-    /// `logrotate` with `create` renames the file and then creates its successor, and moves aside a file that
-    /// appeared in between. So a missing file is created here only after `wait`. Lines queue meanwhile,
-    /// because the renamed file may be about to be compressed.
+    /// `logrotate` with `create` renames the file and then creates a new one at the path. If another process
+    /// has created a file there in between, `logrotate` moves that file aside. So this function creates a
+    /// missing file only after `wait`. Meanwhile lines stay in the queue and are not written to the renamed
+    /// file, which may be about to be compressed.
     fn follow_name(&mut self, wait: Duration) {
         let Self::File { path, file, is_detached } = self else { return };
         let id = |metadata: io::Result<std::fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();
@@ -289,8 +290,8 @@ impl Target {
         }
     }
 
-    /// Writes lines. Returns the bytes that were written, and the error if that is not all. A partly written
-    /// line is truncated from the file again.
+    /// Writes lines. Returns the number of bytes written, and the error if the write has stopped early. A
+    /// partly written line is then truncated from the file again.
     fn write(&mut self, lines: &[u8]) -> (usize, io::Result<()>) {
         let mut written = 0;
         while written < lines.len() {

@@ -18,10 +18,10 @@ use settings::note::Level;
 use tty::one_line;
 
 /// The width that is assumed if the terminal does not report one.
-const COLUMNS: usize = 100;
+const DEFAULT_COLUMNS: usize = 100;
 
 /// The width of the time and the level, with the spaces after them.
-const HEAD: usize = 15;
+const PREFIX_COLUMNS: usize = 15;
 
 /// The smallest width that is used, since a narrower line would show too little.
 const MIN_COLUMNS: usize = 40;
@@ -30,7 +30,7 @@ const MIN_COLUMNS: usize = 40;
 fn columns() -> usize {
     match tcgetwinsize(tty::stderr()) {
         Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(MIN_COLUMNS),
-        _ => COLUMNS,
+        _ => DEFAULT_COLUMNS,
     }
 }
 
@@ -42,7 +42,7 @@ pub(super) fn line(
     fields: &[(String, Value)],
     is_coloured: bool,
 ) -> String {
-    let width = if level >= Level::Warn { usize::MAX } else { columns() - HEAD };
+    let width = if level >= Level::Warn { usize::MAX } else { columns() - PREFIX_COLUMNS };
     assemble(
         level,
         &DateTime::<Local>::from(at).format("%H:%M:%S").to_string(),
@@ -53,6 +53,7 @@ pub(super) fn line(
     )
 }
 
+/// Joins the parts of a line. The message and the fields together are truncated to `width` characters.
 fn assemble(
     level: Level,
     time: &str,
@@ -68,7 +69,8 @@ fn assemble(
     let (message, left) = cut(&one_line(message), width);
     let fields: Vec<String> = fields.iter().map(|(name, value)| field(name, value)).collect();
     let fields = if fields.is_empty() { String::new() } else { format!("  {}", fields.join(" ")) };
-    // The fields are omitted unless a name and a few letters of its value fit.
+    // The fields are omitted if fewer than 12 columns are left, which is about one field name and the start
+    // of its value.
     let fields = if left < 12 { String::new() } else { cut(&fields, left).0 };
     // The ANSI codes for dim, green, yellow and bold red.
     let colour = match level {
@@ -81,8 +83,8 @@ fn assemble(
     format!("{} {} {message}{}\n", paint("2", time), paint(colour, &level), paint("2", &fields))
 }
 
-/// Formats `name=value`. A text is quoted only if it is empty or ambiguous. `one_line` escapes control
-/// characters.
+/// Formats `name=value`. A string is quoted only if it is empty, or has a space, `"` or `=`. `one_line`
+/// escapes control characters.
 fn field(name: &str, value: &Value) -> String {
     let value = match value {
         Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => one_line(text),

@@ -91,16 +91,17 @@ fn is_too_long(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MSGSIZE | Errno::NOBUFS))
 }
 
-/// The fields that the journal needs besides the line.
+/// The journal fields that are parsed from the beginning of a log line.
 struct Head<'a> {
     /// syslog's number for the level.
     priority: &'static str,
-    /// The directory of the source file that has logged the line, which begins with the crate's name.
+    /// The directory of the source file that has logged the line. The directory's path begins with the
+    /// crate's name.
     package: &'a str,
 }
 
 impl<'a> Head<'a> {
-    /// Parses the beginning of a line, in either format.
+    /// Parses the beginning of a log line, which is either JSON or in the tab-separated console format.
     fn of(line: &'a str) -> Self {
         let (level, caller) = match line.strip_prefix("{\"level\":\"") {
             Some(rest) => (

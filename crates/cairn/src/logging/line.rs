@@ -5,7 +5,7 @@
 //! 2026-11-20T05:46:02.123456Z    info    server/run.rs:42    …    {"name": "default"}
 //! ```
 //!
-//! In the second format, tabs separate the columns.
+//! In the second format, tabs separate the columns. A third, human-readable format is left to `human_format`.
 
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,7 +20,7 @@ use super::{Format, human_format};
 const FOREIGN: [&str; 11] =
     ["axum", "h2", "hyper", "hyper_util", "mio", "object_store", "redb", "rustls", "tokio", "tonic", "tower"];
 
-/// True if an event's target is a dependency.
+/// True if the target of a `tracing` event, which is a module path, lies in one of the [`FOREIGN`] crates.
 pub(super) fn is_foreign(target: &str) -> bool {
     let krate = target.split("::").next().unwrap_or_default();
     FOREIGN.contains(&krate)
@@ -152,7 +152,8 @@ fn is_unsafe(char: char) -> bool {
 fn short(file: &str) -> String {
     let parts: Vec<&str> = file.split(['/', '\\']).collect();
     let own = parts.iter().rposition(|part| *part == "crates").map(|at| &parts[at + 1..]);
-    // Most crates are in the folder of a layer, such as `member`, which is omitted.
+    // Most crates are in `crates/LAYER/CRATE`, where the layer is a folder such as `member`. The layer is
+    // omitted.
     let own = own.map(|own| if own.get(2) == Some(&"src") { &own[1..] } else { own });
     let kept: Vec<&str> = own.unwrap_or(&parts).iter().copied().filter(|part| *part != "src").collect();
     kept[if own.is_some() { 0 } else { kept.len().saturating_sub(2) }..].join("/")

@@ -40,15 +40,15 @@ struct State {
 
 impl Queue {
     /// Starts the thread that writes all lines to all outputs. `limit` is the queue's size in bytes.
-    /// `dropped` receives the number of dropped lines, and returns the text that reports them.
+    /// `report_dropped` receives the number of dropped lines, and returns the text that reports them.
     pub(crate) fn start(
         outputs: Vec<Box<dyn Write + Send>>,
         limit: usize,
-        dropped: impl Fn(u64) -> String + Send + 'static,
+        report_dropped: impl Fn(u64) -> String + Send + 'static,
     ) -> Queue {
         let shared = Arc::new(Shared { state: Mutex::default(), changed: Condvar::new() });
-        let theirs = Arc::clone(&shared);
-        let write = move || theirs.write(outputs, dropped);
+        let shared_for_thread = Arc::clone(&shared);
+        let write = move || shared_for_thread.write(outputs, report_dropped);
         // Without the thread there is no log, but the server runs.
         let _ = std::thread::Builder::new().name("log".to_owned()).spawn(write);
         Queue { shared, limit }

@@ -66,7 +66,7 @@ impl Rotating {
             }
         }
         if let Some(upkeep) = &self.upkeep {
-            // If the channel is full, the thread runs once more anyway.
+            // If the channel is full, a wake-up is already pending, so the thread will see the rotated file.
             let _ = upkeep.try_send(());
         }
         Ok(())
@@ -159,7 +159,8 @@ fn timestamp(at: SystemTime, local_time: bool) -> String {
     }
 }
 
-/// Starts the thread that removes and compresses old files; None if they are all kept as they are.
+/// Starts the thread that removes and compresses old files, and returns the sender that wakes the thread.
+/// Returns `None` if the rules need neither removal nor compression.
 fn upkeep(path: PathBuf, rules: Rules) -> Option<SyncSender<()>> {
     if rules.max_days.is_none() && rules.max_files.is_none() && !rules.compress {
         return None;
@@ -195,13 +196,13 @@ fn clean_up(path: &Path, rules: &Rules, now: SystemTime) {
         .max_days
         .and_then(|days| now.checked_sub(DAY.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX))))
         .map(|oldest| timestamp(oldest.max(SystemTime::UNIX_EPOCH), rules.local_time));
-    let mut kept: Vec<String> = Vec::new();
+    let mut seen_timestamps: Vec<String> = Vec::new();
     for (at, path) in rotated {
         // A file that is being compressed has two names and counts once.
-        if kept.last() != Some(&at) {
-            kept.push(at.clone());
+        if seen_timestamps.last() != Some(&at) {
+            seen_timestamps.push(at.clone());
         }
-        let too_many = rules.max_files.is_some_and(|most| kept.len() as u64 > most);
+        let too_many = rules.max_files.is_some_and(|most| seen_timestamps.len() as u64 > most);
         if too_many || oldest_kept.as_ref().is_some_and(|oldest| at < *oldest) {
             let _ = fs::remove_file(&path);
         } else if rules.compress && path.extension().is_none_or(|extension| extension != "gz") {

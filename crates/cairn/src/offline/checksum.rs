@@ -11,8 +11,8 @@ use bolt::digest::{self, Digest, LENGTH};
 
 use super::error::Error;
 
-/// The bytes of one read.
-const STEP: usize = 128 << 10;
+/// The number of bytes that are read and hashed at a time.
+const READ_BYTES: usize = 128 << 10;
 
 /// Runs `work` like [`check_during`], but also accepts a database without a checksum. Such a file is
 /// recognized by its length, which is a whole number of pages.
@@ -24,6 +24,8 @@ pub(super) fn check_if_present<T>(
     match file.seek(SeekFrom::End(0)).map_err(Error::io("read", path))? {
         length if digest::is_present(length) => check_during(path, file, work),
         length if digest::is_absent(length) => work(),
+        // The length fits neither a complete checksum nor none. `work` still runs, and its own error takes
+        // precedence.
         _ => work().and(Err(Error::PartialDigest)),
     }
 }
@@ -54,10 +56,10 @@ pub(super) fn check_during<T>(
 fn digests(file: &File, size: u64) -> io::Result<[[u8; LENGTH]; 2]> {
     let mut stored = [0; LENGTH];
     let mut found = Digest::default();
-    let mut buffer = vec![0; STEP];
+    let mut buffer = vec![0; READ_BYTES];
     file.read_exact_at(&mut stored, size)?;
-    for at in (0..size).step_by(STEP) {
-        let piece = &mut buffer[..(size - at).min(STEP as u64) as usize];
+    for at in (0..size).step_by(READ_BYTES) {
+        let piece = &mut buffer[..(size - at).min(READ_BYTES as u64) as usize];
         file.read_exact_at(piece, at)?;
         found.update(piece);
     }

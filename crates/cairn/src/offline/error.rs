@@ -15,9 +15,9 @@ pub enum Error {
     Kind {
         /// The path.
         path: PathBuf,
-        /// What the file is, as the predicate of a sentence, such as "is a zip archive".
+        /// What the file is, in words that follow its path in the message, such as "is a zip archive".
         what: &'static str,
-        /// How to get a snapshot file from it.
+        /// How to get a snapshot file from such a file.
         hint: &'static str,
     },
     /// The file is not a bbolt database, or is damaged.
@@ -46,7 +46,7 @@ pub enum Error {
     Read(mvcc::ReadError),
     /// The state machine cannot load the data.
     State(apply::Failure),
-    /// The files of a member could not be read, checked or written.
+    /// The crate `migrate` or `datadir` has refused the files of a member, or could not read or write them.
     Refused(migrate::Error),
     /// The data directory is etcd's.
     Foreign(PathBuf),
@@ -131,7 +131,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Formats bytes as Go does.
+/// Formats bytes as Go prints a byte slice: in decimal, as in `[1 2 3]`.
 fn bytes(bytes: &[u8]) -> String {
     let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
     format!("[{}]", numbers.join(" "))

@@ -1,7 +1,7 @@
 //! `cairn hashkv`: computes from a file the hash of the key history that the RPC `HashKV` returns.
 //!
-//! A bbolt database is hashed in place, by the rules of [`Store::hash_kv`]. That function needs a store with
-//! its index, so the rules are implemented again here, and a test compares the two.
+//! A bbolt database is hashed without converting it, by the rules of [`Store::hash_kv`]. That function needs
+//! a Cairn store with its index, so the rules are implemented again here, and a test compares the two.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -46,8 +46,10 @@ fn hash(reader: &mut Reader<impl Read + Seek>, revision: i64) -> Result<HashKv, 
         return Err(Error::Read(ReadError::Compacted { compact_revision }));
     }
     let last = if revision == 0 { i64::MAX } else { revision };
-    let (is_ambiguous, kept) = kept(reader, last, compact_revision)?;
-    let mut kept = kept.into_iter().peekable();
+    let (is_ambiguous, old_rows) = hashed_old_rows(reader, last, compact_revision)?;
+    let mut old_rows = old_rows.into_iter().peekable();
+    // A row is one revision of one key. In the bucket `key`, the row's `name` is its revision, and its
+    // `record` is the encoded `KeyValue`.
     let mut hash = crc32c::crc32c(rows::BUCKET);
     let mut current_revision = compact_revision.max(1);
     reader.for_each(rows::BUCKET, |name, record| {
@@ -55,7 +57,7 @@ fn hash(reader: &mut Reader<impl Read + Seek>, revision: i64) -> Result<HashKv, 
         // Only checks that the record can be decoded.
         rows::key(name, record)?;
         current_revision = current_revision.max(at.main);
-        if at.main <= last && (at.main > compact_revision || kept.next_if_eq(&at).is_some()) {
+        if at.main <= last && (at.main > compact_revision || old_rows.next_if_eq(&at).is_some()) {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, name), record);
         }
         Ok::<_, Error>(())
@@ -78,9 +80,9 @@ fn compact_revision(reader: &mut Reader<impl Read + Seek>) -> Result<i64, Error>
 /// Selects which rows at or below `compact_revision` are hashed. Returns [`HashKv::is_ambiguous`], and the
 /// revisions of those rows in ascending order.
 ///
-/// They are the current rows of the keys that exist at revision `last`. If no key exists then, they are the
-/// rows that the compaction has kept.
-fn kept(
+/// Such a row is hashed if it is its key's current row at revision `last`. If no key exists at `last`, the
+/// rows that were current at `compact_revision` are hashed instead, which the compaction has kept.
+fn hashed_old_rows(
     reader: &mut Reader<impl Read + Seek>,
     last: i64,
     compact_revision: i64,

@@ -8,13 +8,15 @@ use std::path::Path;
 
 use super::error::Error;
 
-/// The number of bytes to read. A tar archive has its magic number behind the first header.
-const START: u64 = 512;
+/// How many bytes are read from the start of a file. They must include a tar archive's magic number, at
+/// offset 257.
+const START_BYTES: u64 = 512;
 
 /// The position and the value of the magic number in bbolt's first page.
 const BBOLT: (usize, [u8; 4]) = (16, 0xed0c_daed_u32.to_le_bytes());
 
-/// Magic numbers, the kind of file, and how to get a backup from it.
+/// For each kind of file: the magic number at its start, its description, and the advice for getting a
+/// snapshot.
 const KINDS: [(&[u8], &str, &str); 18] = [
     (b"\x1f\x8b", "is compressed with gzip", "unpack it with `gunzip` first"),
     (b"BZh", "is compressed with bzip2", "unpack it with `bunzip2` first"),
@@ -46,7 +48,7 @@ pub(crate) fn is_cairn_database(file: &File) -> bool {
 /// later when it is parsed.
 pub(crate) fn check(path: &Path, mut file: &File) -> Result<(), Error> {
     let mut start = Vec::new();
-    let read = file.take(START).read_to_end(&mut start).and_then(|_| file.rewind());
+    let read = file.take(START_BYTES).read_to_end(&mut start).and_then(|_| file.rewind());
     read.map_err(Error::io("read", path))?;
     match foreign(&start) {
         Some((what, hint)) => Err(Error::Kind { path: path.to_owned(), what, hint }),
@@ -54,7 +56,8 @@ pub(crate) fn check(path: &Path, mut file: &File) -> Result<(), Error> {
     }
 }
 
-/// The kind of file, and how to get a backup from it; None if it may be a database.
+/// Describes a file that is not a bbolt database by its first bytes, with the advice for getting a snapshot.
+/// Returns `None` if the file may be a bbolt database.
 fn foreign(start: &[u8]) -> Option<(&'static str, &'static str)> {
     let (at, magic) = BBOLT;
     if start.get(at..at + magic.len()) == Some(&magic) {
@@ -69,11 +72,11 @@ fn foreign(start: &[u8]) -> Option<(&'static str, &'static str)> {
     if start.get(257..262) == Some(b"ustar") {
         return Some(("is a tar archive", "extract the snapshot file with `tar -x` first"));
     }
-    text(start)
+    describe_text(start)
 }
 
 /// The kind of a text file and the advice for it; `None` if the bytes are binary.
-fn text(start: &[u8]) -> Option<(&'static str, &'static str)> {
+fn describe_text(start: &[u8]) -> Option<(&'static str, &'static str)> {
     let (text, ..) = encoding_rs::UTF_8.decode(start);
     // The last character may be incomplete.
     let text = text.strip_suffix(char::REPLACEMENT_CHARACTER).unwrap_or(&text);

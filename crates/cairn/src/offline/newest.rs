@@ -1,5 +1,6 @@
-//! `--restore-if-empty`: restores the state that [`backup::Store::unattended`] chooses, within a starting
-//! process.
+//! `--restore-if-empty`: a member that starts without data restores the newest backup by itself.
+//! [`backup::Store::unattended`] chooses the state, which is the last one in the backups of a cluster that
+//! has stopped.
 
 use backup::{Store, described};
 use ctl::Failure;
@@ -21,8 +22,8 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     let backups = member.backup.as_ref().expect("the flag is refused without --backup-url");
     let report = |reason: &str| tracing::info!(reason, "waiting for the restore");
     let store = Store { report, ..backups.store() };
-    // This machine's view of the other machines, by which the choice checks that the old cluster is not
-    // running.
+    // `machine` stands for this machine, which has found no cluster to join. `unattended` uses it to check
+    // that the cluster which wrote the backups is not running.
     let machine = EmptyMachine::new(member);
     let Some(chosen) = store.unattended(&machine).await? else { return Ok(false) };
     let choice = &chosen.choice;
@@ -42,9 +43,11 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     super::make_room(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
     let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
-    // Check that the old cluster has not returned during the replay.
+    // `rebuild` has built the member's database from the backups, in `scratch`. Check that the cluster which
+    // wrote the backups has not started again meanwhile.
     store.confirm(&chosen, &machine).await?;
-    // Log why the state may not be the expected one.
+    // Log any reasons why the state may not be the expected one. The returned `found` has the highest
+    // revision and term of all clusters at the backup URL.
     let found = choice.report_caveats(found);
     report(&format!("writing {}", described(found.moment)));
     // Raise the revision and the term above all that clients may have seen.

@@ -122,9 +122,9 @@ impl RestoreScratch {
     }
 }
 
-/// How far the term of a restored member is above `after_term`, which allows for elections that reached no
-/// backup. A restore keeps the cluster ID, and clients such as Patroni reject a lower term than they have
-/// seen under that ID.
+/// How far the term of a restored member is above [`Restore::after_term`]. The gap allows for elections that
+/// no backup has recorded. A restore keeps the cluster ID, and clients such as Patroni reject a lower term
+/// than they have seen under that ID.
 const TERM_GAP: u64 = 1_000;
 
 /// A restored member.
@@ -136,8 +136,8 @@ pub struct Restored {
     pub cluster_id: u64,
     /// The current revision.
     pub revision: i64,
-    /// If the source was a `cairn.redb`, the revision that it reaches. Its member may have acknowledged later
-    /// ones.
+    /// If the source was a `cairn.redb`, the last revision in that database. The member that wrote it may
+    /// have acknowledged later revisions.
     pub rescued_revision: Option<i64>,
 }
 
@@ -224,7 +224,8 @@ fn load(
     Ok((restored.meta, shared))
 }
 
-/// Restores a `cairn.redb`. It needs no SHA-256, since its pages have checksums.
+/// Restores a `cairn.redb`: [`migrate::rescue`] writes its state to a temporary snapshot, which is then
+/// restored. No SHA-256 is needed, since the database's pages have checksums.
 fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
     let scratch = RestoreScratch::new(options)?;
     let rescued = migrate::rescue(&options.snapshot, options.etcd_wal_dir.as_deref(), scratch.path())?;
@@ -250,7 +251,8 @@ pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sets aside what a failed first start has left, and checks that nothing else is where the member will be.
+/// Prepares the destination: moves aside the files of a failed first start, and checks that the data
+/// directory and the WAL directory have no other files.
 pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     let place = options.place();
     // No member has run here: `member` is empty, or has only the database of a failed first start.
@@ -275,8 +277,9 @@ pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether a member can be restored into `dir`: it does not exist, or it contains only Cairn's leftover
-/// working files and a directory that leads to `wal`. `wal` is the resolved path of a separate WAL directory.
+/// Whether a member can be restored into `dir`. The directory must be absent, or contain only `lost+found`,
+/// Cairn's leftover working files, and a directory that is or contains `wal`. `wal` is the resolved path of a
+/// separate WAL directory.
 fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
     match dir.read_dir() {
         Ok(mut entries) => entries.all(|entry| {

@@ -1,4 +1,7 @@
 //! The rows in the bucket `key` of a bbolt database: one for each change, in the order of their revisions.
+//!
+//! A row's *name* is its key in the bucket: the encoded revision, followed by `t` for a tombstone. Its
+//! *record* is its value there: an encoded `mvccpb.KeyValue`.
 
 use std::collections::HashMap;
 
@@ -22,14 +25,15 @@ fn invalid(name: &[u8], what: &str) -> Error {
     Error::Row(format!("cannot {what}, key: {:?}", name.escape_ascii().to_string()))
 }
 
-/// `mvccpb.KeyValue` without the fields that need not be copied.
+/// `mvccpb.KeyValue` with only its key, so that decoding does not copy the value.
 #[derive(Message)]
 struct Key {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
 }
 
-/// The key in a row. The key is empty in the row that a restore adds to raise the revision.
+/// The client's key in the record of a row. The key is empty in the row that a restore adds to raise the
+/// revision.
 pub(super) fn key(name: &[u8], record: &[u8]) -> Result<Vec<u8>, Error> {
     Ok(Key::decode(record).map_err(|_| invalid(name, "unmarshal value"))?.key)
 }

@@ -15,7 +15,7 @@ use super::{checksum, kind, temporary};
 pub struct Status {
     /// CRC-32C of all buckets: the name of each, then its keys and values.
     pub hash: u32,
-    /// The revision of the newest row.
+    /// The revision of the newest row. A row is one version of one key, in etcd's bucket `key`.
     pub revision: i64,
     /// The number of keys at that revision.
     pub total_key: usize,
@@ -34,7 +34,8 @@ pub fn status(path: &Path, progress: Progress<'_>) -> Result<Status, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
     if kind::is_cairn_database(&file) {
-        // Convert the store to a temporary snapshot file, and report the status of that file.
+        // The file is a member's store. `migrate::rescue` converts it to a temporary snapshot file, whose
+        // status is reported.
         let scratch = temporary::directory()?;
         return status(&migrate::rescue(path, None, scratch.path())?.snapshot, progress);
     }
@@ -56,6 +57,8 @@ fn read(path: &Path, file: &File, mut progress: Progress<'_>) -> Result<Status, 
         while let Some((key, value)) = pairs.next().map_err(Error::Database)? {
             hash = crc32c::crc32c_append(hash, key);
             hash = crc32c::crc32c_append(hash, value);
+            // `rows::BUCKET` is etcd's bucket `key`. `keys.add` tracks which keys exist, and returns the
+            // revision of the row.
             match &name[..] {
                 rows::BUCKET => revision = keys.add(key, value)?.main,
                 b"meta" if key == b"storageVersion" => version = String::from_utf8_lossy(value).into_owned(),

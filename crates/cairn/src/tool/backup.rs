@@ -156,6 +156,8 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let wanted = wanted_exactly(call)?;
     let is_dry_run = call.flags.is_set("dry-run");
     if !is_dry_run {
+        // Sets aside what a failed first start has left, and fails if anything else is at the new member's
+        // paths.
         offline::make_room(&options)?;
     }
     let store = store(call)?;
@@ -179,9 +181,12 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         eprintln!("restoring cluster {:x} from {}", choice.archive.cluster, objects(&found.route));
         Ok((choice.archive.cluster, found))
     })?;
+    // The cluster token determines the new cluster's ID. By default it includes `source`, the backed-up
+    // cluster's ID.
     options.token = restore::token(call, &options, source);
     let Moment { index, revision: reached, .. } = found.moment;
     let bump = bump(call, &found);
+    // The new member's revisions and terms must exceed those that clients have seen.
     options.continue_from(&found, bump);
     restore::make(&options)?;
     let state =
@@ -315,20 +320,21 @@ fn delete(call: &Call) -> Result<String, Failure> {
     })
 }
 
-/// Shows which backups and points in time will be lost, and then deletes the backups.
+/// Deletes `surplus`, the backups that were selected for deletion. First shows which backups and points in
+/// time will be lost.
 async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<String, Failure> {
     let lost = lost(&surplus);
     if !lost.is_empty() {
         eprintln!("after this deletion, nothing can be restored {lost}");
     }
     if call.flags.is_set("dry-run") {
-        return Ok(each("would remove", &surplus.fulls));
+        return Ok(removal_lines("would remove", &surplus.fulls));
     }
     confirm(call, &surplus.fulls)?;
     let Removed { names, refused, .. } = surplus.delete(archive).await?;
-    let Some(error) = refused else { return Ok(each("removed", &names)) };
+    let Some(error) = refused else { return Ok(removal_lines("removed", &names)) };
     if !names.is_empty() {
-        crate::output::print(&each("removed", &names));
+        crate::output::print(&removal_lines("removed", &names));
     }
     Err(Failure::from(format!("the bucket refused to delete objects that are no longer needed: {error}")))
 }
@@ -359,7 +365,8 @@ fn objects(route: &Route) -> String {
     }
 }
 
-/// Describes a gap by the states around it.
+/// Describes a range that cannot be restored. `gap` has the last state before it and the first state after
+/// it; `None` stands for the beginning or the end of the timeline.
 fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
     let state = |at: Moment| format!("revision {} ({})", at.revision, time_text(at.time));
     match (gap.0.map(state), gap.1.map(state)) {
@@ -370,15 +377,16 @@ fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
     }
 }
 
-/// Returns a line for each name, which begins with `what`.
-fn each(what: &str, names: &[String]) -> String {
+/// Returns the line `ACTION NAME` for each name.
+fn removal_lines(action: &str, names: &[String]) -> String {
     if names.is_empty() {
         return "there is nothing to remove\n".to_owned();
     }
-    names.iter().map(|name| format!("{what} {name}\n")).collect()
+    names.iter().map(|name| format!("{action} {name}\n")).collect()
 }
 
-/// Opens the directory or bucket of the backups, with the keys and the cluster that the flags name.
+/// Opens the directory or bucket of the backups, with the encryption keys and the cluster that the flags
+/// name.
 fn store(call: &Call) -> Result<Store, Failure> {
     let url = match (arguments(call)?.1, call.flags.text("backup-url")) {
         (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),

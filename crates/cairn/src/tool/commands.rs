@@ -13,8 +13,9 @@ use crate::proxies;
 /// All commands of `cairn`.
 pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(&OWN));
 
-/// Cairn's own commands, without etcdctl's. The binary has these under the name `etcd` too. The shared flags
-/// apply only to the commands that work on files; see [`ctl::inherited`].
+/// Cairn's own commands, without etcdctl's. The binary also offers them when it is called as `etcd`. The
+/// flags in `shared` are inherited only by the commands that work on files. The commands that connect to a
+/// cluster inherit the connection flags instead; see [`ctl::inherited`].
 pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
     // The commands that connect to a cluster, followed by those that work on files.
@@ -69,6 +70,8 @@ pub(crate) fn paths(program: Program) -> Vec<Vec<&'static Command>> {
     paths_from(if program == Program::Etcd { &OWN } else { &CAIRN })
 }
 
+/// The path from `root` to each runnable command below it. A path is a list of commands, each a subcommand of
+/// the previous one.
 pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
     fn add(path: &[&'static Command], all: &mut Vec<Vec<&'static Command>>) {
         for command in path[path.len() - 1].below {
@@ -79,7 +82,8 @@ pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
             if command.below.is_empty() || command.run.is_some() && !is_proxy {
                 all.push(path.clone());
             }
-            // Only the root of another program, such as `ctl`, has groups of its own.
+            // Do not descend into the tree of another program, such as `ctl`. Only the root of such a tree
+            // has `groups`, the sections of its help.
             if command.groups.is_empty() {
                 add(&path, all);
             }
@@ -116,6 +120,7 @@ const TIMEOUT: &str = "time to wait for a running member to exit";
 const DATA_DIR: Flag = text("data-dir", "data directory of the member");
 const WAL_DIR: Flag = text("wal-dir", "WAL directory of the member, if it is not in the data directory");
 
+/// The commands that both `cairn` and `etcdutl` have.
 static COMMANDS: [Command; 11] = [
     Command {
         usage: "snapshot",

@@ -38,6 +38,7 @@ fn script(shell: &str, program: &str, mut command: Command) -> Option<String> {
 /// Describes the whole command line of `cairn` for the library clap. Only completion uses the description,
 /// since the real parser follows Go's rules.
 fn command() -> Command {
+    // `FLAGS` has the server's flags. A flag is "gone" if etcd rejects it.
     let flags = FLAGS.iter().filter(|flag| flag.name != "help" && !flag.is_gone()).map(arg);
     let shell = Arg::new("shell").value_parser(SHELLS);
     Command::new("cairn")
@@ -48,10 +49,11 @@ fn command() -> Command {
         .mut_subcommand("completion", |completion| completion.arg(shell))
 }
 
-/// A command with the flags that it accepts, and the commands below it.
+/// Describes `command` for clap, with its flags and its subcommands. `above` has its parent commands, from
+/// the root down.
 fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -> Command {
-    // Such a command passes its arguments to another program's tree, which `described` converts for clap as a
-    // whole.
+    // `Run::Program` marks a separate program with its own tree of commands, such as `cairn ctl`. `described`
+    // converts that whole tree for clap.
     if matches!(command.run, Some(Run::Program)) {
         return described(command);
     }
@@ -67,6 +69,7 @@ fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -
         .subcommands(command.below.iter().map(|below| subcommand(&path, below)))
 }
 
+/// Describes a flag of the server for clap.
 fn arg(flag: &'static Flag) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help).action(ArgAction::Set);
     match flag.kind {

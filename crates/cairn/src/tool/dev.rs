@@ -108,7 +108,8 @@ fn run(call: &Call) -> Result<String, Failure> {
     }
     // The cluster's data need not survive this process.
     platform::make_files_throwaway();
-    // Raise the limit of open files, and check that it is high enough.
+    // This call raises the limit of open files, and checks that the limit is high enough. Its result is not
+    // needed here.
     open_files::limits(admission::MemoryLimit::Auto)?;
     let members = usize::try_from(call.flags.uint("members")).unwrap_or(usize::MAX);
     let failed = |error: io::Error| Failure::from(format!("cannot start: {error}"));
@@ -148,7 +149,8 @@ fn run(call: &Call) -> Result<String, Failure> {
 }
 
 /// Whether `parent` has adopted this process because the real parent has already died. A process is in the
-/// session of the parent that started it, unless it leads a session of its own.
+/// session of the parent that started it, unless it leads a session of its own. So if this process leads no
+/// session, a parent in another session must have adopted it.
 fn is_adoptive(parent: Pid) -> bool {
     let own = getpid();
     let id = own.as_raw_nonzero().get();
@@ -161,12 +163,13 @@ fn is_adoptive(parent: Pid) -> bool {
 /// 0, which many init processes have.
 fn session(process: Pid) -> Option<i32> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).ok()?;
-    // The name is followed by the state, the parent, the process group and the session.
+    // In `stat`, the program's name is in parentheses, and is followed by the state, the parent, the process
+    // group and the session.
     stat.rsplit_once(") ")?.1.split(' ').nth(3)?.parse().ok()
 }
 
-/// Blocks until standard input is closed. Returns false at once for `/dev/null`, which shells give to
-/// background jobs and which nothing can close.
+/// Blocks until standard input is closed, and then returns true. Returns false at once for `/dev/null`, which
+/// shells give to background jobs and which nothing can close.
 fn wait_for_end_of_input() -> bool {
     let mut stdin = io::stdin();
     let is_device =

@@ -27,6 +27,7 @@ pub(super) fn hash(call: &Call) -> Result<String, Failure> {
 }
 
 pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
+    // The member's files in `--data-dir`. The empty string means that no separate WAL directory is given.
     let files = member_files(call, "")?;
     let dir = files.root().display();
     let compresses = compresses(call)?;
@@ -34,7 +35,7 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     let began = Instant::now();
     let defragment = || {
         let mut line = Line::new();
-        offline::defragment(files.root(), compresses, |done, of| line.draw("defragmenting", done, of))
+        offline::defragment(files.root(), compresses, |done, total| line.draw("defragmenting", done, total))
     };
     let (before, after) = retry_while_in_use(call, defragment)
         .map_err(|error| Failure::from(format!("Failed to defragment etcd data[{dir}] ({error})")))?;
@@ -45,7 +46,8 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     Ok(String::new())
 }
 
-/// Prints a warning if `file` is a compressed store, whose data are about to be written without compression.
+/// Prints a warning if `file` is a compressed store and its data are about to be written without compression.
+/// `compresses` is true if the new store will be compressed.
 pub(super) fn warn_of_decompression(file: &Path, compresses: bool) {
     // The footprint has the sizes of the store's data with and without compression.
     if let Some(warning) = backend::footprint::Footprint::read(file).and_then(|data| data.warning(compresses))

@@ -32,7 +32,8 @@ pub(crate) enum Action {
 }
 
 impl Invocation {
-    /// Parses `words`, the first of which is the program's name.
+    /// Parses `words`, the first of which is the program's name. `is_dir` tells [`Line::read`] whether a path
+    /// is a directory.
     pub(crate) fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Invocation {
         let line = Line::read(words, is_dir);
         Invocation { action: action(line.program, line.arguments()), line }
@@ -41,7 +42,8 @@ impl Invocation {
 
 fn action(program: Program, line: &[String]) -> Action {
     // `names_first` moves a command's names before its flags, and returns `None` if the line names no
-    // command. `OWN` is Cairn's tree without etcdctl's commands.
+    // command. `OWN` is Cairn's tree without etcdctl's commands. `with_help_flag` turns `help member add`
+    // into `member add --help`.
     let (root, words): (&Command, _) = match program {
         Program::Etcdctl => return etcdctl(line),
         Program::Etcdutl => {
@@ -60,8 +62,8 @@ fn action(program: Program, line: &[String]) -> Action {
 }
 
 /// Selects the tree for an etcdctl command line. etcdctl 3.5 also had `snapshot status` and
-/// `snapshot restore`. They are in a separate tree, so that they appear in no help and make no abbreviation
-/// ambiguous.
+/// `snapshot restore`. These two are in a separate tree, `ETCDCTL_FILES`, so that they appear in no help and
+/// make no abbreviation ambiguous.
 fn etcdctl(line: &[String]) -> Action {
     // Whether the words select a command that can run in the tree `root`, and not just a family.
     let runs = |root, line: &[String]| find(root, line).0.last().is_some_and(|last| last.run.is_some());

@@ -8,8 +8,8 @@ use settings::flags::nearest::nearest;
 
 use super::commands::{CAIRN, paths_from};
 
-/// Moves the names of a command in front of the flags. Returns `None` unless the first word that is not a
-/// flag names a command.
+/// Moves the words that name a command and its subcommands, such as `member add`, in front of the flags.
+/// Returns `None` unless the first word that is not a flag names a command.
 pub(super) fn names_first(root: &'static Command, line: &[String]) -> Option<Vec<String>> {
     let mut rest = line.to_vec();
     let mut at = next_word(root, &rest, 0)?;
@@ -32,8 +32,9 @@ pub(super) fn names_first(root: &'static Command, line: &[String]) -> Option<Vec
     Some([names, rest].concat())
 }
 
-/// The subcommand of `family` with this name or abbreviation. If an abbreviation matches one of Cairn's own
-/// commands and also one from etcdctl, it selects Cairn's.
+/// The subcommand of `family` with this name or abbreviation. If `find` selects none, as for an abbreviation
+/// that matches several subcommands, the result is the only match among Cairn's own subcommands, which are
+/// those that do not come from etcdctl.
 fn subcommand(family: &'static Command, word: &str) -> Option<&'static Command> {
     let mut own =
         family.below.iter().filter(|below| below.name().starts_with(word) && !ctl::is_etcdctl_alias(below));
@@ -78,15 +79,15 @@ fn needs_value(family: &'static Command, word: &str) -> bool {
     let mut known = Vec::from_iter(&ctl::CONNECTION);
     while let Some(command) = commands.pop() {
         known.extend(command.flags.iter().chain(command.shared));
-        // etcdctl's commands are skipped. As in etcdctl, their boolean flags, such as `--cluster`, can only
-        // follow the command's names.
+        // The flags of `ctl`, `util` and the commands from etcdctl are not collected. So, as in etcdctl,
+        // their boolean flags, such as `--cluster`, work only after the command's names.
         commands
             .extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_etcdctl_alias(below)));
     }
     known.retain(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
     match known.is_empty() {
-        // An unknown short flag has its value attached, as in `-wjson`. An unknown long flag is a typo, which
-        // the command will report.
+        // An unknown short flag is assumed to have its value attached, as in `-wjson`. An unknown long flag
+        // is assumed to be followed by its value. If that flag is a typo, the command reports it later.
         true => word.starts_with("--"),
         false => !known.iter().any(|flag| flag.is_switch()),
     }
@@ -113,8 +114,8 @@ pub(super) fn unknown_word(line: &[String]) -> Option<&str> {
     Some(&line[at])
 }
 
-/// Suggests a command for an unknown word: by a synonym, an etcdctl command or a subcommand with that name,
-/// or a command with a similar name.
+/// Suggests a command for an unknown word. It tries, in order: a synonym, an etcdctl command with that name,
+/// a subcommand with that name, and a top-level command with a similar name.
 pub(super) fn meant(root: &'static Command, word: &str) -> Option<String> {
     if let Some((_, meant)) = SYNONYMS.iter().find(|(words, _)| words.contains(&word)) {
         return Some((*meant).to_owned());

@@ -120,11 +120,14 @@ fn describe(page: &mut String, flag: &Flag) {
 
 /// Appends the section of the command at the end of `path`.
 fn command(page: &mut String, path: &[&'static Command]) {
+    // `path` leads from `cairn` to the command. `inherited` adjusts the `shared` flags of the ancestors to
+    // those that this command accepts.
     let path = ctl::inherited(path);
     let Some((command, above)) = path.split_last() else { return };
     let _ = writeln!(page, ".SS \"{} {}\"", roff(&ctl::names(above)), roff(command.usage));
     let _ = writeln!(page, "{}.", roff(command.short));
     arguments(page, command.flags);
+    // The root is skipped, because its shared flags have sections of their own at the end of the commands.
     above.iter().skip(1).for_each(|family| arguments(page, family.shared));
 }
 

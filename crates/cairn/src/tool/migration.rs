@@ -71,8 +71,9 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
     } else {
         Directories::of_command(to, "", "").map_err(|error| error.to_string())?.data
     };
-    // These flags export a member without a quorum although it is fenced against writes, or keeps history
-    // that clients have compacted.
+    // An export is refused if the cluster rejects writes because a replica is being promoted (a *fence*), or
+    // if it keeps history that clients have compacted. Ending either state needs a quorum. For a cluster
+    // without a quorum, `--lift-fence` and `--compact` make the export itself end that state.
     let [lift_fence, compact] = ["lift-fence", "compact"].map(|flag| call.flags.is_set(flag));
     let overrides = migrate::Overrides { lift_fence, compact };
     let exported = retry_while_in_use(call, || {
@@ -91,7 +92,9 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
 
 /// The result of an export, and what to do next.
 fn summary(exported: &Exported, at: &Path) -> String {
+    // `kept` is the path of Cairn's own files, which the export leaves on the disk.
     let Exported { member_id, cluster_id, version, kept, .. } = exported;
+    // Cuts the patch number off the cluster version: `3.6.0` becomes `3.6`.
     let version = version.as_deref().and_then(|version| version.rsplit_once('.')).map(|(minor, _)| minor);
     let version = version.unwrap_or("3.5");
     format!(
@@ -108,12 +111,12 @@ fn summary(exported: &Exported, at: &Path) -> String {
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
     // The files from before the conversion that are no longer needed.
-    let kept = migrate::dispensable(&dirs).map_err(failure)?;
-    let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
+    let removable = migrate::dispensable(&dirs).map_err(failure)?;
+    let removable: Vec<String> = removable.iter().map(|path| path.display().to_string()).collect();
     if call.flags.is_set("dry-run") {
-        return Ok(kept.iter().map(|path| format!("Would remove {path}\n")).collect());
+        return Ok(removable.iter().map(|path| format!("Would remove {path}\n")).collect());
     }
-    confirm(call, &kept)?;
+    confirm(call, &removable)?;
     let removed = dirs.remove_converted().map_err(failure)?;
     if removed.is_empty() {
         return Ok("There is nothing to remove.\n".to_owned());

@@ -45,6 +45,7 @@ pub(super) fn make(options: &Restore) -> Result<String, Failure> {
             .text("cluster-id", &format!("{:x}", restored.cluster_id))
             .with("current-rev", restored.revision),
     );
+    // `rescued_revision` is set if the source was a member's store instead of a snapshot.
     Ok(restored.rescued_revision.map_or_else(String::new, |revision| {
         format!(
             "The restored database has all writes up to revision {revision}. Any later writes were only in \
@@ -100,9 +101,9 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
 
 /// The cluster token for a restore of the cluster with the ID `source`.
 ///
-/// The default flags always give the same cluster ID, so all clusters that are restored without flags would
-/// share one ID, and one backup folder. Therefore the token gets `source` as a suffix, unless flags are given
-/// or the default ID is `source` itself.
+/// The cluster ID is computed from `--initial-cluster` and `--initial-cluster-token`. All clusters that are
+/// restored without these flags would share one default ID, and so one backup folder. Therefore the token
+/// gets `source` as a suffix, unless one of the two flags is given or the default ID is `source` itself.
 pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
     let has_flags = ["initial-cluster", "initial-cluster-token"].iter().any(|flag| call.flags.is_given(flag));
     let ids = server::initial_members(&options.members, &options.token)
@@ -113,8 +114,8 @@ pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
     }
 }
 
-/// The flags of `cairn restore` that are the same for all members. The others name one member, or select the
-/// state.
+/// The flags of `cairn restore` that are the same for all members. The command's other flags describe one
+/// member, or select the state to restore.
 const SHARED_FLAGS: [&str; 6] =
     ["backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token", "compression"];
 
@@ -132,7 +133,8 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     }
     let is_given =
         |name: &&str| call.flags.known().iter().any(|flag| flag.name == *name) && call.flags.is_given(name);
-    // This call is itself one of the printed commands, so it needs no further instructions.
+    // The commands that this function prints have these two flags, from `state`. A call with both is taken to
+    // be such a command, and needs no further instructions.
     if ["index", "bump-revision"].iter().all(is_given) {
         return String::new();
     }

@@ -1,8 +1,8 @@
 //! Starts the test's servers so that they cannot outlive `cairn check linearizability`.
 //!
-//! For each server, the command runs its own binary with a hidden flag. That child process requests SIGKILL
-//! for when its parent dies, even by SIGKILL, and then replaces itself with the server by `exec`. This needs
-//! neither unsafe code nor another program.
+//! For each server, the command runs its own binary with a hidden flag. That child process asks the kernel to
+//! kill it when its parent dies, which works even if the parent is killed by SIGKILL. The child then replaces
+//! itself with the server by `exec`. This needs neither unsafe code nor another program.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;

@@ -81,9 +81,9 @@ pub(crate) enum MembershipState {
 }
 
 impl MembershipState {
-    /// Returns the cause that allows a server in this state to exit, or `None` if the exit is unexpected.
-    /// etcd refuses some starts with a panic, but a Rust panic in the `log` of a removed or joining member is
-    /// a bug in Cairn.
+    /// Returns the cause that allows a server in this state to exit, or `None` if the exit is unexpected. A
+    /// Go panic in the server's `log` is allowed, because etcd refuses some starts that way. A Rust panic of
+    /// a removed or joining member is a bug in Cairn, so that exit is unexpected.
     fn allowed_exit_cause(self, log: &[String]) -> Option<&'static str> {
         match self {
             Self::Regular | Self::Retired => None,
@@ -245,8 +245,9 @@ impl Cluster {
         );
     }
 
-    /// Chooses up to `count` of `members` for replacement. The last one that runs each binary is spared,
-    /// because its removal could raise the cluster version above the version that it supports.
+    /// Chooses up to `count` of `members` for replacement. For each binary, the last of `members` that runs
+    /// it is spared. Without that member, the cluster version could rise above the version that the binary
+    /// supports.
     pub(crate) fn replaceable(&self, members: Vec<usize>, count: usize) -> Vec<usize> {
         let path = |at: usize| &self.server(members[at]).path;
         let has_same_binary_later =
@@ -315,7 +316,7 @@ impl Cluster {
         self.nodes.iter().any(|node| node.process.borrow().is_none())
     }
 
-    /// Fails if none of these servers is running.
+    /// Sends `signal` to the servers at `indexes`. Fails if none of them is running.
     pub(crate) fn signal(&self, indexes: &[usize], signal: Signal) -> Result<()> {
         ensure!(indexes.iter().any(|&index| self.is_running(index)), "the server was not running");
         indexes.iter().try_for_each(|&index| {
@@ -414,6 +415,8 @@ impl Drop for Cluster {
 /// The last lines of a server log. A long stack trace or usage text can follow the cause of the exit, so the
 /// excerpt also has the last JSON line and the few lines after it.
 fn excerpt(lines: &[String]) -> String {
+    // `tail` is the index of the first of the last eight lines. `head` is the JSON line with up to three
+    // lines after it, as far as they precede `tail`.
     let tail = lines.len().saturating_sub(8);
     let last_json_line = lines.iter().rposition(|line| line.starts_with('{')).unwrap_or(0).min(tail);
     let head = &lines[last_json_line..tail.min(last_json_line + 4)];

@@ -13,8 +13,8 @@ use crate::run::{Connection, LONG_TIMEOUT, Run};
 use crate::worker::OperationError::Failed;
 use crate::worker::{PROCESSES, Worker, done};
 
-/// How often the final comparison is tried. A compaction between two requests makes their hashes
-/// incomparable.
+/// The most attempts at the final comparison. An attempt can fail because a compaction between the requests
+/// to two members makes their hashes incomparable.
 const ATTEMPTS: usize = 3;
 
 /// Records the final comparison of all members. If it stays incomplete, adds the reasons to the journal as
@@ -52,13 +52,14 @@ pub(crate) async fn compare(worker: &mut Worker) {
 
 /// Records one comparison of these members during the run, and ignores those that do not respond.
 pub(crate) async fn compare_once(run: &Rc<Run>, members: &[usize]) {
-    // The two highest process numbers are free for workers that belong to no workload.
+    // As in Jepsen, each worker has a process number, which starts below `PROCESSES`. No workload uses the
+    // two highest such numbers, so this worker takes one of them.
     let _ = record_hashes(&mut Worker::new(run, PROCESSES - 2, None), members).await;
 }
 
-/// Writes a marker key. Then records, for each member, `[revision compacted hash]`: the revision at which it
-/// has that key, its compacted revision, and its hash at the key's revision. The error says why the hashes
-/// cannot be compared.
+/// Writes a marker key. Then records, for each member, `[revision compacted hash]`: the marker's
+/// `mod_revision` on that member, the member's compacted revision, and the member's hash at the marker's
+/// revision. The error says why the hashes cannot be compared.
 async fn record_hashes(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let run = Rc::clone(&worker.run);
     let mut marker = Err("no member responds".to_owned());
@@ -94,6 +95,7 @@ async fn record_hashes(worker: &mut Worker, alive: &[usize]) -> Result<(), Strin
             }
             done(vector(state))
         };
+        // Makes the worker send its next operation to this member.
         worker.pinned = Some(index);
         // `MEMBERS` is the history file for these comparisons.
         if !worker.operate(MEMBERS, "compare", &written.to_string(), work).await {

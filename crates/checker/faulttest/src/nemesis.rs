@@ -1,4 +1,4 @@
-//! Injects the scheduled faults into the test cluster, and concurrently compacts its history.
+//! Injects the scheduled faults into the test cluster, and concurrently compacts the cluster's old revisions.
 //!
 //! A fault counts only if its effect was observed: a running process got the signal, a link obstructed
 //! traffic, or the server confirmed the request. Faults come in groups of one to three, and the next group
@@ -6,7 +6,7 @@
 //!
 //! Each fault acts on one [`Layer`]: processes, the network, or the membership. A layer has one fault at a
 //! time, and healing it does not affect the other layers. Process and network faults end after a set time, so
-//! a membership change can wait for them.
+//! a membership change that they block can wait until they are healed.
 
 mod damage;
 mod membership;
@@ -45,7 +45,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub(crate) struct Nemesis<'a> {
     run: &'a Rc<Run>,
     cluster: &'a Cluster,
-    /// False while the current group of faults needs the history to stay uncompacted.
+    /// False while the current group of faults needs the cluster's old revisions to stay uncompacted.
     may_compact: Cell<bool>,
     /// One lock for each [`Layer`], which the active fault of that layer holds.
     layers: [Mutex<()>; 3],
@@ -84,9 +84,10 @@ impl<'a> Nemesis<'a> {
             // and the compaction prepare for the group.
             let healthy_time = std::mem::take(&mut group[0].delay);
             run.sleep_unless_stopped(healthy_time / 2).await;
-            // Compaction pauses for these faults. Watches on a lagging member survive its snapshot only if
-            // their history is kept, and the hash of a damaged member is comparable only if all members have
-            // the same compacted revision.
+            // Compaction pauses for the three faults below. With `Snapshot`, the watches on the lagging
+            // member continue after the snapshot only if the revisions that they have missed still exist.
+            // With `Bitflip` and `Truncate`, the hash of the damaged member is comparable only if all members
+            // have the same compacted revision.
             let needs_history = |scheduled: &ScheduledFault| {
                 matches!(scheduled.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate)
             };
@@ -97,9 +98,9 @@ impl<'a> Nemesis<'a> {
             if run.is_stopped() {
                 break;
             }
-            // The futures are polled in reverse order. On a busy machine, a later fault and the healing of
-            // the first can become due at the same time, and the later fault must begin first, so that they
-            // overlap.
+            // On a busy machine, the start of a later fault and the healing of the first fault can become due
+            // at the same time. The two faults overlap only if the later one starts before that healing, so
+            // the futures are polled in reverse order.
             let injections = group.iter().enumerate().rev();
             let injections = injections.map(|(at, scheduled)| {
                 self.run_fault(*scheduled, (at == 0).then_some(leader), group.len() == 1)
@@ -164,8 +165,8 @@ impl<'a> Nemesis<'a> {
                 cluster.resume_all()?;
             }
             Layer::Network => cluster.links.heal(),
-            // The membership change has left a member missing. That cannot be healed, so its error ends the
-            // run.
+            // The membership change has left a member missing, which cannot be healed. The fault has had an
+            // effect and is recorded as such, and the error of the change ends the run.
             Layer::Members if cluster.regular().len() < cluster.members => {
                 self.record(fault, &target, begun, Ok(()));
                 return result.map(|()| None).with_context(|| format!("during {name} {target}"));
@@ -191,7 +192,9 @@ impl<'a> Nemesis<'a> {
         progress(&format!("{:5.1} s  {text}", self.run.recorder.now().as_secs_f64()));
     }
 
-    /// Scales a duration by the factor by which `--round-trip` has lengthened the election timeout.
+    /// Scales a duration for the simulated distance between members (`--round-trip`). The heartbeat interval
+    /// and the election timeout grow by the ratio of the longest round trip to [`HEARTBEAT`], and the
+    /// duration grows by the same ratio.
     fn scale_for_distance(&self, time: Duration) -> Duration {
         time.mul_f64(self.run.options.distance.longest().div_duration_f64(HEARTBEAT).max(1.0))
     }
@@ -256,8 +259,8 @@ impl<'a> Nemesis<'a> {
         let cut = |pairs: Vec<_>| {
             pairs.into_iter().for_each(|(one, other)| links.set_both(one, other, Link::Stalled))
         };
-        // The proxies count how often they block or delay traffic. An increase shows that a network fault had
-        // an effect.
+        // The proxies between the members count how often they block or delay traffic. An increase shows that
+        // a network fault had an effect.
         let obstructions = links.obstructions();
         match scheduled.fault {
             Fault::Kill | Fault::KillLeader | Fault::KillAll => {
@@ -266,7 +269,8 @@ impl<'a> Nemesis<'a> {
                 return Ok(());
             }
             Fault::KillDefrag => {
-                // The first defragmentation shows how long the second will take.
+                // The first defragmentation shows how long the second will take, so that the member can be
+                // killed after 20% to 90% of the second.
                 let begun = Instant::now();
                 self.call(target, DefragmentRequest {}).await?;
                 let delay = begun.elapsed() * (20 + random.below(70)) / 100;
@@ -283,8 +287,9 @@ impl<'a> Nemesis<'a> {
                 sleep(POLL).await;
                 let last = revision(self.call(target, delete(&run.key("last"))).await?.header);
                 workloads::record_revision(run).await;
-                // A compaction that is not physical responds before it removes anything. Little is left to
-                // remove, so the kill must follow soon.
+                // The kill should interrupt the second compaction. Without `physical`, the member responds
+                // before it removes anything. The first compaction has left little to remove, so the kill
+                // must follow soon.
                 self.compact(target, last, false).await?;
                 sleep(Duration::from_millis(random.below(100))).await;
                 return cluster.kill(run, targets);
@@ -321,7 +326,8 @@ impl<'a> Nemesis<'a> {
                     .options
                     .length
                     .saturating_sub(run.recorder.now() + scheduled.length + REQUEST_TIMEOUT / 2);
-                // etcd does not recover while the link is cut, and that is no violation.
+                // A timeout is ignored: etcd's servers do not recover while the link is cut, and that is no
+                // violation.
                 let _ = timeout(self.scale_for_distance(CUT_LINK_RECOVERY).min(left), async {
                     while run.probe().await.contains(&false) {
                         sleep(POLL).await;

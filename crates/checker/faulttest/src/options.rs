@@ -58,11 +58,14 @@ pub static FLAGS: [Flag; 16] = [
         "serializable",
         "use serializable reads, which can be stale, to show that the check finds violations",
     ),
-    // These three flags are for Cairn's own tests. The first two are in `PLANTED`, and `--replicas` sends the
-    // clients to replicas.
+    // `--unguarded`, `--from-now` and `--replicas` are for Cairn's own tests. `PLANTED` describes the first
+    // two. `--replicas` sends the clients to replicas, which are servers that copy the cluster without being
+    // members.
     switch("unguarded", "").hidden(),
     switch("from-now", "").hidden(),
     switch("replicas", "").hidden(),
+    // The command passes this flag to its own child processes, which become the servers. The value is the
+    // command's process ID.
     flag(crate::child::FLAG, Kind::Uint, "0", "").hidden(),
 ];
 
@@ -79,8 +82,8 @@ const FORBIDDEN_SERVER_FLAGS: [&str; 4] = ["data-dir", "wal-dir", "config-file",
 /// event.
 const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
 
-/// The limit of `--round-trip`. It gives an election timeout of 5 s, with which a cluster still recovers
-/// within the time that the nemesis allows.
+/// The largest value of `--round-trip`. With this round trip the servers get an election timeout of 5 s, with
+/// which a cluster still recovers within the time that the nemesis allows.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// The validated command line: what to record or check.
@@ -140,7 +143,7 @@ impl Options {
         let id = getrandom::u32()
             .map_err(|error| anyhow!("cannot get random numbers from the operating system: {error}"))?;
         let seed = if flags.is_given("seed") { flags.uint("seed") } else { u64::from(id % 1_000_000) };
-        // At most one of the two flags is given.
+        // At most one of `--history` and `--out` is given, so the concatenation is the value of that flag.
         let directory = [flags.text("history"), flags.text("out")].concat();
         let cluster_id = flags.is_given("cluster").then(|| u64::from_str_radix(flags.text("cluster"), 16));
         Ok(Self {

@@ -56,8 +56,8 @@ impl Recorder {
         self.add(JOURNAL, "info", &format!(":process :nemesis, :f :{function}, :value {value}"));
     }
 
-    /// Records a reason why the run cannot pass. Unless the check finds a violation, the run then has no
-    /// verdict.
+    /// Records a reason why the run cannot pass. Unless the check finds a violation, the verdict is then
+    /// "undecided".
     pub(crate) fn mark_undecided(&self, reason: &str) {
         self.journal("doubt", &string(reason));
     }

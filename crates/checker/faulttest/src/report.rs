@@ -122,10 +122,11 @@ fn faults(checked_run: &CheckedRun) -> String {
     if journal.effective().next().is_none() {
         return String::new();
     }
+    // Here, all faults except compactions are called scheduled.
     let is_scheduled = |fault: &&Injection| fault.name != Fault::Compact.name();
     let scheduled: Vec<&Injection> = journal.injections.iter().filter(is_scheduled).collect();
-    // The last argument of `longest_outage` is the time at which an outage that has not ended is cut off. At
-    // most three faults overlap, so the last three are enough to check.
+    // The longest outage that is attributed to a fault. `longest_outage(from, to, until)` measures the
+    // outages that begin between `from` and `to`, and cuts them off at `until`.
     let outage = |fault: &Injection| {
         let next = scheduled.partition_point(|other| other.begun <= fault.ended);
         let until = scheduled.get(next).map_or(journal.stopped, |next| next.begun);
@@ -133,7 +134,8 @@ fn faults(checked_run: &CheckedRun) -> String {
             return Some(traffic.longest_outage(fault.begun, until, until));
         }
         // This fault is a compaction. Its outage counts only if no scheduled fault, which would be the
-        // likelier cause, was active then or in the second before.
+        // likelier cause, was active then or in the second before. At most three faults overlap, so it is
+        // enough to check the last three scheduled faults.
         let is_alone = scheduled[..next]
             .iter()
             .rev()
@@ -191,6 +193,7 @@ fn omissions(checked_run: &CheckedRun) -> String {
             Some(error) => {
                 items.push(format!("The fault {name} was tried, but did not take effect: {error}."))
             }
+            // An overlap counts as injected if any fault began while another was active.
             None if *name == Fault::Overlap.name() && overlaps(journal) > 0 => {}
             None => left_out.push(*name),
         }

@@ -58,7 +58,7 @@ pub(crate) fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Req
     TxnRequest { compare, success: wrap(success), failure: wrap(failure) }
 }
 
-/// The keys that a transaction has read.
+/// The key-value pairs that the range requests of a transaction have returned.
 pub(crate) fn found(response: TxnResponse) -> Vec<KeyValue> {
     let ranges = response.responses.into_iter().map(|operation| match operation.response {
         Some(Response::ResponseRange(range)) => range.kvs,
@@ -71,8 +71,8 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Parses the number at the start of a value, up to the first space. Anything else becomes -1, which no
-/// client writes, so that the checker reports it.
+/// Parses the number at the start of a value, up to the first space. Returns -1 if the value does not begin
+/// with a number. No client writes -1, so the checker reports that value.
 pub(crate) fn number(text: &[u8]) -> i64 {
     let digits = text.split(|byte| *byte == b' ').next().unwrap_or_default();
     str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(-1)

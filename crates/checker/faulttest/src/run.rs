@@ -25,6 +25,8 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The errors after which a client must log in again.
 const NEEDS_LOGIN: [api::Error; 3] =
     [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+/// The pause between two attempts to reach a local server's port. Other polling loops pause four times as
+/// long.
 const POLL: Duration = Duration::from_millis(25);
 
 pub(crate) struct Run {
@@ -35,6 +37,7 @@ pub(crate) struct Run {
     pub(crate) names: Vec<String>,
     connections: Vec<Mutex<Option<Connection>>>,
     pub(crate) hints: Hints,
+    /// The last result of [`Run::new_value`].
     last_value: Cell<i64>,
     is_stopped: Cell<bool>,
 }
@@ -43,7 +46,7 @@ pub(crate) struct Run {
 /// them.
 #[derive(Default)]
 pub(crate) struct Hints {
-    /// The highest revision of a response.
+    /// The highest revision in any response so far.
     pub(crate) revision: Cell<i64>,
     /// The revision of the last deletion of a watched key.
     pub(crate) deleted: Cell<i64>,
@@ -81,12 +84,13 @@ impl Run {
     }
 
     /// The time after which the outcome of a request counts as unknown. It allows for four round trips
-    /// between members: a request at a follower needs two, and may first wait for two of an earlier request.
+    /// between members: a request at a follower needs two round trips, and may first have to wait for the two
+    /// round trips of an earlier request.
     pub(crate) fn request_timeout(&self) -> Duration {
         REQUEST_TIMEOUT + 4 * self.options.distance.longest()
     }
 
-    /// Whether each endpoint completes a linearizable read.
+    /// For each endpoint, whether it completes a linearizable read.
     pub(crate) async fn probe(&self) -> Vec<bool> {
         join_all((0..self.names.len()).map(|index| self.serves(index))).await
     }
@@ -149,8 +153,8 @@ impl Run {
             connection.revision(&self.options.prefix, true).await?;
             Ok(slot.insert(connection).clone())
         };
-        let login = if self.options.is_external { self.settings.dial_timeout } else { Duration::ZERO };
-        timeout(REQUEST_TIMEOUT + login, connect).await.unwrap_or(Err(Error::Late))
+        let extra_time = if self.options.is_external { self.settings.dial_timeout } else { Duration::ZERO };
+        timeout(REQUEST_TIMEOUT + extra_time, connect).await.unwrap_or(Err(Error::Late))
     }
 
     /// Sends an idempotent request. After a transient error, retries at the next endpoint, for at most
@@ -212,7 +216,8 @@ impl Connection {
             Ok(_) | Err(Error::Late) => {}
             Err(error) if NEEDS_LOGIN.iter().any(|known| error.is(*known)) => self.is_broken.set(true),
             // An error from the server itself shows that the connection works. `Unavailable` can also come
-            // from the transport, so it counts only with one of etcd's own error messages.
+            // from the transport, so it is taken as the server's own error only if its message is one of
+            // etcd's.
             Err(error @ Error::Refused(status))
                 if !error.is_unavailable() || client::is_known(status.message()) => {}
             Err(_) => self.is_broken.set(true),

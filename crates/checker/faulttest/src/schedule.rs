@@ -25,6 +25,7 @@ pub(crate) enum Fault {
     Link,
     /// A member can only send, or only receive.
     OneWay,
+    /// Delays the traffic on the links of one member.
     Slow,
     /// Cuts off a follower until it needs a snapshot.
     Snapshot,
@@ -102,7 +103,8 @@ impl Fault {
         }
     }
 
-    /// The layer that the fault acts on, or `None` for the two kinds that are never scheduled.
+    /// The layer that the fault acts on. `None` for the two kinds that are never scheduled: `Compact` runs
+    /// beside the schedule, and `Overlap` only changes how faults are grouped.
     pub(crate) fn layer(self) -> Option<Layer> {
         use Fault::*;
         match self {
@@ -158,8 +160,9 @@ pub(crate) fn groups(
             let second = deck.deal(|fault| fault.can_follow() && fault.layer() != lead.fault.layer());
             let third =
                 if second.is_none() || deck.random.one_in(2) { deck.deal(Fault::can_follow) } else { None };
-            // Delays are in percent of the first fault's length. The second fault begins within a third,
-            // since a kill lasts only that long. The third fault may begin during the recovery.
+            // Each delay is random, up to `percent` of the first fault's length. The second fault begins
+            // within 33%, since a kill lasts only that share of its nominal length. The third fault begins
+            // within 150%, so the cluster may already be recovering from the first.
             for (scheduled, percent) in [(second, 33), (third, 150)] {
                 group.extend(scheduled.map(|scheduled| ScheduledFault {
                     delay: lead.length * (1 + deck.random.below(percent)) / 100,
@@ -179,8 +182,8 @@ struct Deck {
 }
 
 impl Deck {
-    /// Draws a random fault that `suits` accepts. If none is left in the current pass, repeats one that was
-    /// dealt already.
+    /// Draws a random fault that `suits` accepts. If no such fault is left in the current pass, repeats one
+    /// that was dealt already. Returns `None` if `suits` accepts no fault at all.
     fn deal(&mut self, suits: impl Fn(Fault) -> bool) -> Option<ScheduledFault> {
         let Self { all, left, random } = self;
         if left.is_empty() {

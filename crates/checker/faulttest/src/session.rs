@@ -91,8 +91,8 @@ async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>
     Ok((run, Some(cluster)))
 }
 
-/// Checks that the user's endpoints belong to one cluster, in which the prefix is writable and unused. Some
-/// may be down.
+/// Checks that the user's endpoints belong to one cluster, in which the test's key prefix is writable and
+/// unused. Some endpoints may be down.
 async fn check_external_cluster(run: &Run) -> Result<()> {
     let prefix = &run.options.prefix;
     let read_prefix = async |index| run.connect(index).await?.call(get(prefix)).await;
@@ -126,6 +126,7 @@ async fn check_external_cluster(run: &Run) -> Result<()> {
         run.call_any(list(prefix)).await.map_err(unusable)?.count == 0,
         "the test's key prefix {prefix} is already in use; run the command again, or choose another --prefix"
     );
+    // The prefix has no keys, so this deletion only tests the permission to write.
     run.call_any(delete(prefix)).await.map(drop).map_err(unusable)
 }
 
@@ -172,7 +173,8 @@ async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()
     };
     tokio::join!(faults, load);
     progress("Comparing the members' data, and checking the recorded operations.");
-    // The highest process number is free for a worker that belongs to no workload.
+    // As in Jepsen, each client has a process number, which starts below `PROCESSES`. No workload uses the
+    // highest such number, so the worker for the final reads takes it.
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     workloads::set::read_all(&mut worker).await;
     comparison::compare(&mut worker).await;
@@ -185,7 +187,8 @@ async fn flush_periodically(run: &Run, cluster: Option<&Cluster>) -> Result<()> 
         sleep(Duration::from_secs(1)).await;
         cluster.inspect(|cluster| cluster.record_exits(run));
         run.recorder.flush()?;
-        // `round(10)` is the number of ten-second periods that have passed.
+        // `round(10)` is the number of ten-second periods that have passed, and `printed` is that number at
+        // the last progress line.
         if printed < run.round(10) && !run.is_stopped() {
             printed = run.round(10);
             let now = run.recorder.now().as_secs_f64();

@@ -140,7 +140,8 @@ pub(crate) fn facts(checked_run: &CheckedRun) -> Vec<String> {
             format!("{} and {} took effect.", counted(faults, "fault"), counted(compactions, "compaction"))
         }
     };
-    // This is the longest time without an acknowledged write, between the start and the stop of the run.
+    // The longest time without an acknowledged write. The first two arguments select the outages that begin
+    // between the start and the stop of the run, and the third cuts them off at the stop.
     let outage = seconds(traffic.longest_outage(0, journal.stopped, journal.stopped));
     let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
     facts.extend(fault_facts(journal));
@@ -159,7 +160,8 @@ pub(crate) fn facts(checked_run: &CheckedRun) -> Vec<String> {
     facts
 }
 
-/// Which faults overlapped or had no effect, and which exits they caused.
+/// Sentences on how many faults overlapped, which faults had no effect, and how many members exited as
+/// expected. `journal.faults` names the enabled kinds of fault, and `journal.injections` has each attempt.
 fn fault_facts(journal: &Journal) -> Vec<String> {
     let mut facts = Vec::new();
     if journal.faults.iter().any(|name| name == Fault::Overlap.name()) {

@@ -12,8 +12,8 @@ use crate::run::{Connection, Run};
 
 /// The maximum number of operations of one client in one window of its [`Pace`].
 pub(crate) const BURST: u32 = 3;
-/// The seconds after which each client moves to the next member. A client does not move after an error. A
-/// member that is cut off thus keeps its own clients, and does not accumulate those of the other members.
+/// The seconds after which each client moves to the next member. Only this interval moves a client, and an
+/// error does not. So a member that is cut off has the same share of the clients as any other member.
 const SECONDS_PER_ENDPOINT: u64 = 7;
 /// An upper bound of the number of clients. As in Jepsen, a client is a numbered *process*, and continues
 /// under a new number after an unknown outcome. The new number is the old one plus this constant.
@@ -76,11 +76,12 @@ impl Worker {
         Duration::from_millis(shortest + self.random.below(longest - shortest))
     }
 
-    /// The endpoint for the next operation: the pinned one, or else the client's current one, skipping absent
-    /// members.
+    /// The endpoint for the next operation: the pinned one, or else the client's current one. Absent members,
+    /// which are retired or still joining, are skipped.
     pub(crate) fn endpoint(&self) -> usize {
         let client_endpoints = self.run.client_endpoints();
-        // Clients start at different endpoints, and all move on by one at fixed intervals.
+        // Clients start at different endpoints, and all move on by one at fixed intervals. `run.round` counts
+        // those intervals here, not the rounds of a workload.
         let rotation = (self.process % PROCESSES + self.run.round(SECONDS_PER_ENDPOINT)) as usize;
         let usual = client_endpoints.start + rotation % client_endpoints.len();
         let absent = self.run.hints.absent.borrow();
@@ -100,7 +101,7 @@ impl Worker {
     ) -> bool {
         // Without a connection nothing is sent, so nothing is recorded.
         let Some((endpoint, connection)) = self.prepare().await else { return false };
-        // The invocation and the completion begin with the same entries.
+        // The lines of the invocation and of the completion begin with the same EDN fields.
         let head = format!(":process {}, :f :{function}, :value", self.process);
         self.run.recorder.add(
             file,
@@ -117,8 +118,8 @@ impl Worker {
         self.complete(file, &head, value, outcome)
     }
 
-    /// Waits until the pace allows an operation, and connects. Returns `None` if that fails, or if a paced
-    /// client's run has stopped.
+    /// Waits until the pace allows an operation, and connects. Returns `None` if connecting fails, or if the
+    /// client has a pace and the run has stopped.
     async fn prepare(&mut self) -> Option<(usize, Connection)> {
         if let Some(Pace { window, offset }) = self.pace {
             while self.budget == 0 || self.run.hints.are_clients_paused.get() && !self.run.is_stopped() {
@@ -133,8 +134,8 @@ impl Worker {
         (self.pace.is_none() || !self.run.is_stopped()).then_some((endpoint, connection))
     }
 
-    /// Records the completion of an operation, and returns whether it succeeded. `head` has the entries that
-    /// the line shares with the invocation, and `input` is the invocation's value.
+    /// Records the completion of an operation, and returns whether it succeeded. `head` has the EDN fields
+    /// that the line shares with the invocation, and `input` is the invocation's value.
     fn complete(&mut self, file: &str, head: &str, input: &str, outcome: Outcome) -> bool {
         let with_error = |error: Error| format!("{input}, :error {}", string(&error.to_string()));
         let (kind, rest) = match outcome {

@@ -23,9 +23,11 @@ use crate::worker::{BURST, PROCESSES, Pace, Worker};
 type Role = fn(Worker, Workload) -> LocalBoxFuture<'static, ()>;
 
 /// The kinds of clients in a workload. Each role is run by three to five clients, one for each member where
-/// possible. Some roles only read, since a writer soon blocks on a member that is cut off.
+/// possible. Some roles only read, so that a member that is cut off still gets reads while its writers are
+/// blocked.
 fn roles(workload: Workload) -> &'static [Role] {
     match workload {
+        // For registers and appends, the flag tells whether the client also writes.
         Workload::Registers => &[
             |worker, _| Box::pin(registers::run(worker, true)),
             |worker, _| Box::pin(registers::run(worker, false)),
@@ -52,6 +54,7 @@ fn roles(workload: Workload) -> &'static [Role] {
             |worker, _| Box::pin(keys::update(worker)),
             |worker, kind| Box::pin(watchers::resume(worker, kind)),
             |worker, _| Box::pin(watchers::watch_near_boundaries(worker)),
+            // The flag tells whether the watch starts at a revision far in the future.
             |worker, _| Box::pin(watchers::outlast_faults(worker, false)),
             |worker, _| Box::pin(watchers::outlast_faults(worker, true)),
         ],
@@ -61,8 +64,8 @@ fn roles(workload: Workload) -> &'static [Role] {
 /// Starts all clients. They return soon after the run has stopped.
 pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
     let workloads = run.options.workloads();
-    // There are at most five copies, because the checker's search time grows exponentially with the number of
-    // concurrent operations.
+    // `copies` is the number of clients for each role. It is at most five, because the checker's search time
+    // grows exponentially with the number of concurrent operations.
     let copies = run.client_endpoints().len().clamp(3, 5);
     let count = copies * workloads.iter().map(|workload| roles(*workload).len()).sum::<usize>();
     // Each client may start `BURST` operations per window, so this window gives all clients together the rate
@@ -81,7 +84,8 @@ pub(crate) fn spawn(run: &Rc<Run>) -> JoinSet<()> {
 /// Records a read, and thus the current revision, in each history whose revisions are checked. This works
 /// also while the clients are paused.
 pub(crate) async fn record_revision(run: &Rc<Run>) {
-    // The highest process number is free for a worker that belongs to no workload.
+    // Clients are numbered from 0, and `PROCESSES` bounds their count. So the last number is free for this
+    // worker, which belongs to no workload.
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     for &workload in run.options.workloads().iter().filter(|workload| workload.has_watches()) {
         keys::read(&mut worker, &keys::current(run, workload)).await;

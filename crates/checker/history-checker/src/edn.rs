@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// Deeper values are rejected, so that a damaged file cannot overflow the stack.
+/// The limit on the nesting of values. Deeper values are rejected, so that a damaged file cannot overflow the
+/// stack.
 const MAX_DEPTH: usize = 64;
 
 /// An EDN value, which borrows from the parsed text.
@@ -198,7 +199,8 @@ impl<'a> Parser<'a> {
                 self.line.get(start + 1..self.at - 1).map(Value::Text)
             }
             _ => {
-                // The character after a backslash can be a bracket.
+                // A backslash begins a character literal such as `\]`. Its next byte is skipped, so that a
+                // bracket there does not end the word.
                 self.at += usize::from(first == b'\\');
                 self.skip_to(|byte| {
                     matches!(byte, 0..=b' ' | b',' | b';' | b'"' | b'[' | b']' | b'(' | b')' | b'{' | b'}')
@@ -208,7 +210,8 @@ impl<'a> Parser<'a> {
                     word if first == b':' => Some(Value::Keyword(&word[1..])),
                     // The discard prefix `#_` is not supported.
                     word if word.starts_with("#_") => None,
-                    // A set or a tagged value. `##Inf` and `#'name` stand alone.
+                    // `#` begins a set or a tag, which a further value follows. The exceptions are `##Inf`
+                    // and `#'name`, which are complete values.
                     tag if first == b'#' && !tag[1..].starts_with(['#', '\'']) => {
                         if tag == "#" && self.byte() == Some(b'{') {
                             self.at += 1;

@@ -4,8 +4,8 @@ use linearizability::search::SearchError;
 
 use crate::history::{Operation, Outcome};
 
-/// The maximum number of search steps for one file. That many need a few seconds, and at most a few hundred
-/// megabytes.
+/// The maximum number of steps in the search for a linearizable order of one file's operations. That many
+/// steps need a few seconds, and at most a few hundred megabytes.
 pub(crate) const MAX_STEPS: usize = 2_000_000;
 
 /// The earliest violation of one rule.
@@ -69,6 +69,7 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
+    /// The number of violations of all rules together.
     pub(crate) fn count(&self) -> u64 {
         self.all.iter().map(|finding| finding.count).sum()
     }
@@ -102,7 +103,8 @@ impl Findings {
             );
         };
         // `done` is the longest valid order, and `next` has the operations that could not follow it. The
-        // witnesses are a few of those, and the last writes of the order.
+        // witnesses are up to four operations of `next`, successful ones first, and the last three writes of
+        // `done`.
         let mut stuck: Vec<_> = next.iter().map(|&id| operations[id]).collect();
         stuck.sort_by_key(|one| (!one.is_ok(), one.ended));
         let writes = done.iter().rev().map(|&id| operations[id]).filter(|one| one.is_write());

@@ -72,7 +72,8 @@ impl<'a> Operation<'a> {
     /// Whether this operation was invoked as `[nil value]`. Jepsen's test of etcd uses that form for
     /// versioned registers, and completes it as `[version value]`.
     pub(crate) fn has_version(&self) -> bool {
-        // A plain `:cas [nil new]` looks the same, but its second item is a scalar and not a pair.
+        // A `:cas` without versions can begin with `nil` too, as `[nil new]`. Its second item is a scalar,
+        // whereas that of a versioned `:cas` is the pair `[old new]`.
         matches!(self.input.list(), Some([Value::Nil, value]) if self.function != "cas" || !value.is_scalar())
     }
 
@@ -92,7 +93,7 @@ impl<'a> Operation<'a> {
         Some((input, output, version))
     }
 
-    /// Formats the reason for no verdict when the checker does not support this operation.
+    /// Formats the message that the checker does not support this operation, and so cannot give a verdict.
     pub(crate) fn unsupported(&self, why: &str) -> String {
         format!("line {}: cannot check the operation \"{self}\": {why}", self.line)
     }
@@ -129,7 +130,8 @@ impl fmt::Display for Operation<'_> {
     }
 }
 
-/// The complete lines of a file. A killed recorder can leave a partial last line, which is skipped.
+/// The complete lines of a file. If the recording process was killed, the last line can be partial, and is
+/// then skipped.
 pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.split_inclusive('\n').filter(|line| line.ends_with(['\n', '}']))
 }
@@ -140,7 +142,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Operation<'_>>, usize> {
     let mut open = HashMap::new();
     for (line, text) in (1..).zip(lines(text)) {
         let mut map = Value::parse(text).ok_or(line)?;
-        // A history from which lines are missing can look wrong although the server was right.
+        // `:index` numbers the lines from 0, so it reveals missing lines. An incomplete history is refused,
+        // because it can look wrong although the server was right.
         map.take("index").unsigned().filter(|index| index + 1 == line as u64).ok_or(line)?;
         let (process, time) = map.take("process").int().zip(map.take("time").unsigned()).ok_or(line)?;
         add(&mut operations, &mut open, line, process, time, map).map_err(|_| line)?;

@@ -69,7 +69,8 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
         let key = map.take("key");
         time += 1;
         history::add(&mut operations, &mut open, line, process, time, map)?;
-        // The key is appended only if the entry was an invocation, which has added an operation.
+        // An invocation has added an operation, so this appends its key. After a completion, the lengths are
+        // equal already.
         keys.resize(operations.len(), key);
         Ok(())
     })?;
@@ -83,8 +84,9 @@ fn registers<'a>(
     keys: Vec<Value<'a>>,
 ) -> Result<BTreeMap<Value<'a>, Vec<Operation<'a>>>, String> {
     let has_keys = keys.iter().any(|key| *key != Value::Nil);
-    // A plain `:cas [old new]` is no `[key value]` pair: its second item is a scalar. If all pairs begin with
-    // nil, they are `[version value]` instead.
+    // Two other inputs look like a `[key value]` pair. A plain `:cas [old new]` differs in that its second
+    // item is a scalar. An operation on a versioned register is invoked as `[nil value]` and completed as
+    // `[version value]`; `has_version` recognizes that form by the nil.
     let is_pair = |operation: &Operation<'_>| matches!(operation.input.list(), Some([_, value]) if operation.function != "cas" || !value.is_scalar());
     let has_pairs =
         !has_keys && operations.iter().all(is_pair) && !operations.iter().all(Operation::has_version);
@@ -125,9 +127,9 @@ fn registers<'a>(
     Ok(registers)
 }
 
-/// Checks one register, whose initial value is nil. Many Jepsen tests set it to 0 without recording that
-/// write, so a violation counts only if the history is also invalid when it starts from 0. Returns `None` if
-/// an operation is malformed.
+/// Checks one register, whose initial value is nil. Many Jepsen tests set the register to 0 without recording
+/// that write. So if the history is invalid from nil but valid from 0, the result is undecided instead of a
+/// violation. Returns `None` if an operation is malformed.
 fn check_register(mut operations: Vec<Operation<'_>>, findings: &mut Findings) -> Option<()> {
     let check = |operations: &[Operation<'_>]| {
         let mut register_findings = Findings { file: findings.file.clone(), ..Findings::default() };

@@ -1,5 +1,6 @@
 //! Parses a run's journal, which records everything except the clients' operations: the settings, the faults,
-//! and the exits of servers. Its lines have the format of Jepsen's nemesis operations.
+//! and the exits of servers. Its lines have the format in which Jepsen records faults. All times are
+//! nanoseconds since the start of the run.
 //!
 //! | `:f` | `:value` |
 //! |---|---|
@@ -10,7 +11,7 @@
 //! | `:damage` | a sentence about a deliberately corrupted file |
 //! | `:doubt`, `:note` | a sentence; `:doubt` is a reason why the run cannot pass, and `:note` is only a remark |
 //! | `:stop` | nil: the clients stop |
-//! | `:end` | the number of lines of each workload, as a map |
+//! | `:end` | a map from each workload to the number of lines in its history files |
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ pub struct Journal {
     pub command: String,
     /// The number of servers that the run started; 0 with `--endpoints`.
     pub servers: u64,
-    /// The servers that clients were to use. Releases up to 0.3.0 record none.
+    /// The servers that the run offered to its clients. Empty in journals of Cairn 0.3.0 and earlier.
     pub(crate) nodes: Vec<String>,
     /// The chosen workloads.
     pub workloads: Vec<Workload>,

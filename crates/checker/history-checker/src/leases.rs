@@ -23,6 +23,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     let Elements { reads, present } = Elements::collect(operations, "grant", findings)?;
     for (key, first_seen) in present {
         let of_key = operations.iter().filter(|operation| operation.input.int() == Some(key));
+        // An extension is the grant or a renewal of the key's lease.
         let (revokes, extensions): (Vec<_>, Vec<_>) =
             of_key.partition(|operation| operation.function == "revoke");
         let misses = reads.iter().filter(|(read, found)| first_seen.precedes(read) && !found.contains(&key));
@@ -56,7 +57,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
         else {
             continue;
         };
-        // An extension is the grant or a renewal. Each guarantees the key for its TTL.
+        // Each successful extension guarantees that the key exists for the returned TTL.
         for extension in extensions.into_iter().filter(|operation| operation.is_ok()) {
             let ttl = extension.output.int()?;
             let lasted = seconds(miss.ended) - seconds(extension.begun);

@@ -7,9 +7,9 @@
 //!
 //! The histories are in Jepsen's format: lines of EDN, where an operation is invoked and then succeeds,
 //! fails, or has an unknown outcome. A *finding* is the violation of a named rule, and its *witnesses* are
-//! the operations that prove it. The *culprit* is the witness whose response the others rule out. One
-//! operation *precedes* another if it succeeded before the other began, and *may affect* it if it has not
-//! failed and began before the other ended. The *journal* records all events of a run other than operations.
+//! the operations that prove it. The *culprit* is the witness whose response the others rule out. An
+//! operation A *precedes* an operation B if A succeeded before B began. A *may affect* B if A has not failed
+//! and began before B ended. The *journal* records all events of a run other than operations.
 //!
 //! | file | contents | module |
 //! |---|---|---|

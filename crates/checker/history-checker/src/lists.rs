@@ -66,8 +66,8 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Re
     Ok(())
 }
 
-/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is
-/// malformed.
+/// Parses the steps of a transaction. If the transaction got no response, its reads are left out. Returns
+/// `None` if the transaction is malformed.
 fn steps<'a>(transaction: &'a Operation<'a>) -> Option<Steps<'a>> {
     let invoked = transaction.input.list().filter(|_| transaction.function == "txn")?;
     let completed = if transaction.is_ok() { transaction.output.list()? } else { invoked };
@@ -95,6 +95,7 @@ fn rank<'a>(
 ) -> Result<Vec<Ranks<'a>>, Proof> {
     // For each key, this has the longest list that was read, with the index of its reader.
     let mut longest = BTreeMap::new();
+    // For each key and each element that was read in its list, this has the rank of the element's append.
     let mut ranks = BTreeMap::new();
     for (at, steps) in all_steps.iter().enumerate() {
         let client = transactions[at].process;
@@ -161,8 +162,9 @@ fn place(transactions: &[&Operation<'_>], all_steps: &[Steps<'_>], ranks: &[Rank
     let steps = |at: usize| ranks[at].iter().map(move |&(key, rank)| (key, rank, at));
     let mut unplaced = Unplaced((0..transactions.len()).flat_map(steps).collect());
     let mut waiting = Vec::new();
-    // The transactions are admitted in the order of their start. A transaction is late if it is still
-    // unplaced, and has ended before the next one begins.
+    // The transactions join `waiting` in the order of their start, and `begun` is the index of the latest to
+    // join. A waiting transaction is late if it cannot be placed, and either has ended before transaction
+    // `begun + 1` begins, or no transaction is left to begin.
     let late = (0..transactions.len()).find_map(|begun| {
         waiting.push(begun);
         while let Some(ready) = waiting.iter().position(|&at| unplaced.before(at, ranks).next().is_none()) {

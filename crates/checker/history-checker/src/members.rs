@@ -1,9 +1,10 @@
 //! Checks that all members have the same data at the end of a run.
 //!
-//! The test writes a marker key. Each operation `:compare revision` has the revision of that write, and
-//! queries one member for the revision at which it has the key. The result is `[revision]`, or
-//! `[revision compacted hash]` with the member's `HashKV`. Other clients may write meanwhile. One marker with
-//! its comparisons is an *attempt*.
+//! The test writes a marker key, and then queries each member in one operation `:compare`. The operation's
+//! input is the revision at which the write was acknowledged. Its output is the member's *state*:
+//! `[revision]`, or `[revision compacted hash]` with the member's `HashKV`. Here `revision` is the revision
+//! at which the member has the marker, or 0 if it lacks the marker. Other clients may write meanwhile. One
+//! marker with its comparisons is an *attempt*.
 
 use crate::Witness;
 use crate::findings::Findings;
@@ -12,7 +13,8 @@ use crate::history::Operation;
 /// The name of the history file with the comparisons.
 pub const MEMBERS: &str = "members.edn";
 
-/// Returns how many members have the same hash in the last attempt, or `None` if an operation is malformed.
+/// Adds a finding for each member that differs. Returns the size of the largest group of members with the
+/// same hash in the last attempt, or `None` if an operation is malformed.
 pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Option<usize> {
     let mut agreeing = 0;
     for attempt in operations.chunk_by(|operation, next| operation.input == next.input) {

@@ -10,8 +10,8 @@
 //! | locks | `:acquire` returns a token, `:write [token value]`, `:release token`, `:read` |
 //! | elections | like locks, with `:campaign value` and `:resign` to acquire and release; also `:proclaim [token value]`, `:leader` |
 //!
-//! A token is the fencing token of a holder. Its lease can expire at any time, so the refusal of a write with
-//! a token is never a violation.
+//! A *holder* is the client that has the lock or leads the election, and a token is its fencing token. A
+//! holder's lease can expire at any time, so the refusal of a write with a token is never a violation.
 
 mod explain;
 
@@ -40,10 +40,11 @@ const RELEASED: usize = 2;
 /// The slot with the value that an election's leader has last proclaimed.
 const PROCLAIMED: usize = 3;
 
-/// The search steps that each call adds to the limit, so that a long but easy history does not exhaust it.
+/// The search for an order gives up after [`MAX_STEPS`] search steps plus this many for each call, so that a
+/// long but easy history does not reach the limit.
 const STEPS_PER_CALL: usize = 50;
-/// After a failed search, at most this many calls are examined for a short proof. Each examination reads the
-/// whole history.
+/// If no order was found, at most this many calls are examined for a *short proof*: a few operations that
+/// show the violation by themselves. Each examination reads the whole history.
 const MAX_SUSPECTS: usize = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -55,8 +56,8 @@ enum Step {
     /// learned it.
     Acquire(Option<i64>),
     Release(i64),
-    /// Adds the number of writes, 0 or 1, to the version. The sum must equal the version in the response, if
-    /// there was one.
+    /// Adds the first field, 1 for a write and 0 for a read, to the register's version. The sum must equal
+    /// the second field, which is the version in the response, if that is known.
     Count(i64, Option<i64>),
 }
 
@@ -66,6 +67,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// The register's version after this call, if the response shows it.
     fn version(&self) -> Option<i64> {
         self.operation.split_version()?.2
     }
@@ -89,6 +91,7 @@ impl Call<'_> {
 
 /// Checks one round of a workload. Returns `None` if an operation is malformed.
 pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: &mut Findings) -> Option<()> {
+    // `:observe` operations are checked by the module `observers`.
     let relevant = operations
         .iter()
         .filter(|operation| operation.outcome != Outcome::Failed && operation.function != "observe");
@@ -175,11 +178,11 @@ fn number(value: &Value<'_>) -> Option<i64> {
 
 struct Calls<'a> {
     all: &'a [Call<'a>],
-    /// The versions that acknowledged writes created. A write with an unknown outcome can only have created
-    /// another version.
+    /// The versions that acknowledged writes created. A write with an unknown outcome cannot have created any
+    /// of these.
     acknowledged_versions: HashSet<i64>,
-    /// The highest version in any response. A write with an unknown outcome that would exceed it is
-    /// irrelevant.
+    /// The highest version in any response. The search places no write with an unknown outcome above this
+    /// version, since no response depends on such a write.
     highest_version: i64,
 }
 

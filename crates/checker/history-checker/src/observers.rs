@@ -37,12 +37,17 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
                     vec![operation.witness()],
                 );
             }
-            if let Some((before, earlier)) =
+            if let Some((previous_pair, previous_operation)) =
                 last_observed.insert(operation.process, ((token, value), operation))
-                && before > (token, value)
+                && previous_pair > (token, value)
             {
-                let reason = format!("{saw} after the later value {} of leader {}.", before.1, before.0);
-                findings.add("observer-order", reason, vec![operation.witness(), earlier.witness()]);
+                let reason =
+                    format!("{saw} after the later value {} of leader {}.", previous_pair.1, previous_pair.0);
+                findings.add(
+                    "observer-order",
+                    reason,
+                    vec![operation.witness(), previous_operation.witness()],
+                );
             }
         }
     }

@@ -11,8 +11,9 @@
 //! | `:read` | `[revision changes]`: all keys at that revision |
 //! | `:watch revision` | what follows that revision; see `watches` |
 //!
-//! No member is trusted: the sequence is assembled from what all clients saw. Rules with short proofs run
-//! first. If they find nothing, `order` searches for a linearizable order of the writes and current reads.
+//! No member is trusted: the sequence is assembled from what all clients saw. The rules that a few operations
+//! are enough to violate are checked first. If they find nothing, the module `order` searches for a
+//! linearizable order of the writes and of the reads at the current revision.
 
 mod order;
 mod watches;
@@ -110,12 +111,12 @@ impl Report<'_> {
     }
 }
 
-/// The known changes. Those of unacknowledged writes may be missing.
+/// The changes that clients have seen. A change by a write with an unknown outcome may be missing.
 #[derive(Default)]
 struct Sequence<'a> {
     /// By revision and key.
     changes: BTreeMap<(i64, i64), Report<'a>>,
-    /// By key and value.
+    /// The reports of puts, by key and value.
     puts: HashMap<(i64, i64), Report<'a>>,
     /// The operations that tried to write each pair of key and value.
     requests: HashMap<(i64, Option<i64>), Vec<&'a Access<'a>>>,
@@ -151,7 +152,7 @@ impl<'a> Sequence<'a> {
                 )
             }
             // The new report agrees, and adds the create revision and version, so it replaces the earlier
-            // one.
+            // report in `puts`.
             (None, Some(_)) => return self.puts.extend(value.map(|value| ((key, value), new))),
             _ => return,
         };
@@ -231,7 +232,7 @@ impl<'a> Sequence<'a> {
             let reason = format!("The list at revision {at} repeats a key, or is not sorted.");
             findings.add("list-order", reason, vec![read.operation.witness()]);
         }
-        // An update that had a conflict has read only its own key. A list has read all keys.
+        // An update that had a conflict has read only its own key. A `:read` has read all keys.
         let is_read = |key: &&i64| read.writes.first().is_none_or(|(only, _)| only == *key);
         for &key in self.keys.keys().filter(is_read) {
             let found = read.changes.iter().find(|change| change.key == key);

@@ -10,6 +10,7 @@ use crate::history::Operation;
 
 /// The successful reads of a set, and what is known of its elements.
 pub(crate) struct Elements<'a> {
+    /// Each successful read, with the elements that it has returned.
     pub(crate) reads: Vec<(&'a Operation<'a>, BTreeSet<i64>)>,
     /// For each element, the first completed operation that shows that it exists.
     pub(crate) present: BTreeMap<i64, &'a Operation<'a>>,
@@ -17,7 +18,8 @@ pub(crate) struct Elements<'a> {
 
 impl<'a> Elements<'a> {
     /// Collects the reads and the elements, and reports each element that was read but never added. `add` is
-    /// the `:f` of the operations that add elements. Returns `None` if an operation is malformed.
+    /// the function name (Jepsen's `:f`) of the operations that add elements. Returns `None` if an operation
+    /// is malformed.
     pub(crate) fn collect(
         operations: &'a [Operation<'a>],
         add: &str,

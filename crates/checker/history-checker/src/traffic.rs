@@ -19,7 +19,8 @@ pub struct Traffic {
     writes: BTreeSet<u64>,
 }
 
-/// The operations that completed within [`Interval::LENGTH`], except those that wait for other clients.
+/// The operations that completed during one interval of the run. Operations that wait for other clients, such
+/// as watches and lock acquisitions, are left out.
 #[derive(Debug, Default)]
 pub struct Interval {
     /// The latency of each operation that got a response, in seconds.
@@ -36,7 +37,7 @@ impl Interval {
 /// The operations at one server, except those that wait for other clients.
 #[derive(Debug, Default)]
 pub struct NodeTraffic {
-    /// The reads that got a response. Renewals are neither reads nor writes.
+    /// The reads that got a response. Lease renewals are neither reads nor writes.
     pub reads: Latencies,
     /// The writes that got a response.
     pub writes: Latencies,
@@ -86,7 +87,8 @@ impl Traffic {
         if operation.is_ok() && operation.is_write() {
             self.writes.insert(operation.ended / TICK);
         }
-        // An operation that never completed has equal times, and no latency.
+        // No latency is recorded for an operation that waits for other clients, or for one that never
+        // completed, whose `ended` equals its `begun`.
         if operation.waits() || operation.ended == operation.begun {
             return;
         }
@@ -113,7 +115,7 @@ impl Traffic {
     }
 
     /// The length of the longest outage that begins between `from` and `to`. An outage is a period without an
-    /// acknowledged write. One that lasts beyond `stopped` is counted only up to that time.
+    /// acknowledged write. No outage counts beyond the time `stopped`. All times are in nanoseconds.
     pub fn longest_outage(&self, from: u64, to: u64, stopped: u64) -> u64 {
         let mut longest = 0;
         let mut last = from;

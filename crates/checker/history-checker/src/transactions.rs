@@ -27,7 +27,7 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     // For each key, this has the current value with its revision, and the transaction that wrote it.
     let mut stored = HashMap::new();
     // Of the transactions replayed so far, this is the one that began last, with its revision. A transaction
-    // that is replayed after it must not have ended before it began.
+    // that comes later in the replay must not precede `latest_begun` in real time.
     let mut latest_begun: Option<(i64, &Operation<'_>)> = None;
     let mut last_write = None;
     for (revision, transaction, steps) in order(operations)? {
@@ -74,12 +74,13 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
     Some(())
 }
 
-/// The transactions that are known to have taken effect, by revision. The writer of a revision precedes its
-/// readers.
+/// The transactions that are known to have taken effect, sorted by revision. Within one revision, the writer
+/// is sorted before the readers.
 fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<'a>, Steps)>> {
     let transactions = operations.iter().filter(|transaction| transaction.outcome != Outcome::Failed);
     let transactions: Vec<_> =
         transactions.map(|transaction| Some((transaction, steps(transaction)?))).collect::<Option<_>>()?;
+    // For each key and value that a read has found, this has the revision that wrote the value.
     let mut seen = HashMap::new();
     for &(key, step) in transactions.iter().flat_map(|(_, steps)| steps) {
         if let Step::Read(Some([value, revision])) = step {
@@ -100,8 +101,8 @@ fn order<'a>(operations: &'a [Operation<'a>]) -> Option<Vec<(i64, &'a Operation<
     Some(order)
 }
 
-/// Parses the steps of a transaction, without the reads of one that got no response. Returns `None` if it is
-/// malformed.
+/// Parses the steps of a transaction. If the transaction got no response, its reads have no results and are
+/// left out. Returns `None` if the transaction is malformed.
 fn steps(transaction: &Operation<'_>) -> Option<Steps> {
     let mut steps = Vec::new();
     for step in if transaction.is_ok() { &transaction.output } else { &transaction.input }.list()? {

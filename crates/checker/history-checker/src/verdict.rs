@@ -15,7 +15,7 @@ pub enum HistoryVerdict {
     Valid = 0,
     /// There is a violation.
     Violation = 1,
-    /// No violation was found, but the run has too little evidence to pass.
+    /// The run is undecided: no violation was found, but there is too little evidence to pass.
     Unknown = 2,
 }
 
@@ -82,14 +82,14 @@ impl Tally {
         }
     }
 
-    /// Returns the reason for no verdict if too few writes, reads or watch events succeeded.
+    /// Returns a reason to leave the run undecided if too few writes, reads or watch events succeeded.
     fn shortage(&self, workload: Workload) -> Option<String> {
         let needed = workload.minimum();
         let events = workload.has_watches().then_some((self.events, "watch events"));
         let mut counts = [(self.writes, "writes"), (self.reads, "reads")].into_iter().chain(events);
         let (count, what) = counts.find(|(count, _)| *count < needed)?;
         let error = self.errors.iter().max_by_key(|(_, count)| **count);
-        // An error that occurred more often than writes succeeded is the likely cause.
+        // The most frequent error is the likely cause if its count exceeds the number of successful writes.
         let advice = match error.filter(|(_, times)| **times > self.writes) {
             Some((error, times)) => format!("the error \"{error}\" occurred {times} times"),
             None => "raise --seconds, or select fewer --workloads".to_owned(),
@@ -122,7 +122,7 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     traffic.nodes.extend(journal.nodes.iter().map(|name| (name.clone(), NodeTraffic::default())));
     let mut workloads = Vec::new();
     for &workload in chosen.unwrap_or(&journal.workloads) {
-        let violations = findings.count();
+        let violations_before = findings.count();
         let reasons_before = findings.undecided_reasons.len();
         let tally = check_workload(directory, workload, &mut traffic, &mut findings);
         findings.file = workload.name().to_owned();
@@ -142,7 +142,7 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
             );
         }
         let verdict = HistoryVerdict::of(
-            findings.count() > violations,
+            findings.count() > violations_before,
             findings.undecided_reasons.len() > reasons_before,
         );
         workloads.push((workload, verdict, tally));
@@ -162,8 +162,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     let Findings { all: mut findings, mut undecided_reasons, .. } = findings;
     findings.sort_by_key(|finding| finding.time);
     if findings.is_empty() {
-        // Reasons that concern the whole run are listed before those of single workloads, which are often
-        // their consequences.
+        // The reasons that concern the whole run are inserted after the journal's own reasons. They precede
+        // the reasons of single workloads, because a run-wide problem often causes those.
         let at = journal.undecided_reasons.len();
         undecided_reasons.splice(at..at, run_wide_undecided_reasons(&journal, &traffic, agreeing));
     }
@@ -171,7 +171,8 @@ pub fn check_run(directory: &Path, chosen: Option<&[Workload]>) -> Result<Checke
     Ok(CheckedRun { verdict, findings, undecided_reasons, workloads, agreeing, journal, traffic })
 }
 
-/// The reasons for no verdict that concern the run as a whole, and not one workload.
+/// The reasons to leave the run undecided that concern the run as a whole, and not one workload. It is called
+/// only if no violation was found.
 fn run_wide_undecided_reasons(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<String> {
     let mut undecided_reasons = Vec::new();
     if journal.lines.is_none() {

@@ -44,7 +44,8 @@ impl Workload {
         }
     }
 
-    /// How many writes, and how many reads, must succeed for a verdict.
+    /// The minimum number of successful writes, and also of successful reads. With fewer, a run without a
+    /// violation is undecided.
     pub(crate) fn minimum(self) -> u64 {
         match self {
             // These clients mostly wait for each other, or for a lease.

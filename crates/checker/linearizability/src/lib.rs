@@ -14,8 +14,9 @@
 //!
 //! - Requests on keys that no transaction or range connects are searched separately, each group as one
 //!   *part*.
-//! - Every response has a revision. It gives the order between parts that are searched separately
-//!   ([`Violation::Backwards`] if it contradicts time), and most of the order within a part.
+//! - Every response has a revision. The revisions order the requests of different parts, and most requests
+//!   within a part. If that order contradicts the times of the requests, the result is
+//!   [`Violation::Backwards`].
 //! - Values are unique, if the caller ensures that. So if any client has seen a value, its write took effect,
 //!   at the revision that was seen with it, even if its client got no response.
 //!
@@ -95,7 +96,7 @@ pub struct Compare {
     pub order: Order,
 }
 
-/// The compared property of a key, with the value on the right.
+/// The compared property of a key. Each variant holds the right-hand operand of the comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The key's number of changes since it was created.
@@ -199,11 +200,11 @@ pub struct Figures {
 /// Why a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// The later of two requests got the lower revision, or two writes got the same revision.
+    /// The later of two requests got the lower revision, or a write got a revision that was not new.
     Backwards {
         /// The request that completed first.
         earlier: String,
-        /// The request that began after that.
+        /// The request whose revision contradicts that of `earlier`.
         later: String,
     },
     /// No order of the requests explains the responses.
@@ -227,9 +228,9 @@ impl fmt::Display for Violation {
                 write!(f, "revisions contradict time:\n  first {earlier}\n  then  {later}")
             }
             Violation::NoOrder { done, stuck } => {
-                let shown = done.len().saturating_sub(30);
-                writeln!(f, "no order explains the answers. This one comes furthest ({} before):", shown)?;
-                done[shown..].iter().try_for_each(|line| writeln!(f, "  {line}"))?;
+                let omitted = done.len().saturating_sub(30);
+                writeln!(f, "no order explains the answers. This one comes furthest ({} before):", omitted)?;
+                done[omitted..].iter().try_for_each(|line| writeln!(f, "  {line}"))?;
                 writeln!(f, "and then none of these could have come next:")?;
                 stuck.iter().try_for_each(|line| writeln!(f, "  {line}"))
             }
@@ -335,7 +336,10 @@ impl History {
         by_end.sort_by_key(|&id| completion(id).map(|(at, _)| at));
         by_begin.sort_by_key(|&id| self.operations[id].begun);
         let mut ended = by_end.into_iter().peekable();
+        // The highest revision among the requests that ended before request `id` began, and the request that
+        // got it.
         let mut highest: Option<(i64, usize)> = None;
+        // For each revision, the request that wrote it.
         let mut written: HashMap<i64, usize> = HashMap::new();
         for id in by_begin {
             while let Some(before) = ended

@@ -10,7 +10,8 @@ use std::rc::Rc;
 use super::search::{Model, Span};
 use super::{Body, Compare, History, KeyValue, Order, Outcome, Request, RequestId, Target};
 
-/// The revision of a write. If the write got no response and was never seen, only a lower bound is known.
+/// The revision of a write. If the write got no response, and no client has *seen* its value in any response,
+/// only a lower bound is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Revision {
     Exactly(i64),
@@ -83,7 +84,9 @@ enum ConditionTarget {
 #[derive(Clone, Debug)]
 enum ModelResponse {
     Range(Vec<Seen>),
+    /// The previous value: `None` if it was not requested, and `Some(None)` if the key did not exist.
     Put(Option<Option<Seen>>),
+    /// The number of deleted keys, and their values if those were requested.
     Delete(i64, Option<Vec<Seen>>),
     Txn(bool, Vec<ModelResponse>),
 }
@@ -109,8 +112,8 @@ pub(super) struct Part {
     pub(super) calls: Vec<Call>,
     /// The number of keys in this part.
     keys: usize,
-    /// The revisions at which keys of this part are known to have changed. If `has_all_changes` is set, each
-    /// has all its changed keys.
+    /// The revisions at which keys of this part are known to have changed, each with a set of changed keys.
+    /// These sets are complete only if `has_all_changes` is set.
     changes: BTreeMap<i64, BTreeSet<u32>>,
     /// Whether the caller has recorded all changes, so that `changes` lacks none.
     has_all_changes: bool,
@@ -141,6 +144,8 @@ impl Model for Part {
         (state.cells.clone(), state.floor)
     }
 
+    /// Whether a state with the floor `floor` allows every call that the same data allow with the floor
+    /// `other`.
     fn allows_as_much(&self, floor: i64, other: i64) -> bool {
         floor <= other && !self.skips_change(floor, other + 1)
     }
@@ -188,7 +193,8 @@ impl Model for Part {
                 Revision::AtLeast(least) if wrote => next.floor = least,
                 Revision::AtLeast(_) => {}
             }
-            // A call without a response that writes nothing need not be placed at all.
+            // A call that has no response and writes nothing has no effect, so the search can leave it out of
+            // the order.
             if call.response.is_some() || wrote {
                 outcomes.push(next);
             }
@@ -213,7 +219,8 @@ impl Part {
         Some(revision)
     }
 
-    /// True if the keys that differ between two states are those that changed at this revision.
+    /// True if the keys that differ between two states are those that are recorded as changed at this
+    /// revision. Always true if the record of changes is incomplete.
     fn may_change(&self, before: &State, after: &State, revision: i64) -> bool {
         if !self.has_all_changes {
             return true;
@@ -364,7 +371,8 @@ fn matches(state: &mut State, keys: &[u32], seen: &[Seen]) -> bool {
     seen.next().is_none()
 }
 
-/// Whether all conditions hold. `None` if that depends on an unknown revision.
+/// Whether all conditions hold. `None` if that depends on an unknown revision, or on the order of two values,
+/// which their numbers do not preserve.
 fn all_hold(state: &State, compare: &[Condition]) -> Option<bool> {
     let mut certain = true;
     for condition in compare {
@@ -511,7 +519,7 @@ impl KeyGroups {
 }
 
 impl Part {
-    /// Numbers the keys of this part from 0.
+    /// Numbers the keys of this part from 0, and then assigns the equivalence classes of its calls.
     fn renumber_keys(mut self) -> Part {
         let mut touched = BTreeSet::new();
         self.calls.iter().for_each(|call| touches(&call.op, &mut touched));
@@ -644,7 +652,8 @@ fn may_write(request: &Request) -> bool {
     }
 }
 
-/// Whether the request may delete keys without also writing a value, which a client could have seen.
+/// Whether the request may delete keys without also writing a value. No seen value then shows whether the
+/// request took effect.
 fn may_delete(request: &Request) -> bool {
     let puts = |list: &[Request]| list.iter().any(|request| matches!(request, Request::Put { .. }));
     match request {

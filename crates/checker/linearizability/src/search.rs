@@ -26,8 +26,8 @@ pub trait Model {
     /// The data and the revision of a state.
     fn split(state: &Self::State) -> (Self::Data, i64);
 
-    /// True if every call that is possible at the revision `other` is possible at `floor`, with the same
-    /// data.
+    /// Compares two states that have the same data, and the revisions `floor` and `other`. True if the state
+    /// at `floor` allows every call that the state at `other` allows.
     fn allows_as_much(&self, floor: i64, other: i64) -> bool {
         floor == other
     }
@@ -90,8 +90,9 @@ struct Search<'a, M: Model> {
 }
 
 /// One way in which a state was reached: its revision, and the placed calls without a response. A visit
-/// *covers* a later one that has no further options: the later one has used up at least the same calls
-/// without a response, and its revision allows no additional call. The search skips covered visits.
+/// *covers* a later visit if the later visit cannot continue in any new way: it has placed all the calls
+/// without a response that the earlier visit had placed, and its revision allows no additional call. The
+/// search skips covered visits.
 struct Visit {
     floor: i64,
     unknown_placed: Vec<u64>,
@@ -132,8 +133,8 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
     let start = model.start();
     let untried = search.next(&start, &mut steps);
     let mut path = vec![Choice { chosen: None, untried }];
-    // `furthest` is the longest order so far, and `stuck_at` has the calls that could not follow it. Both
-    // serve the error.
+    // `furthest` is the longest order so far, and `stuck_at` has the calls that could not follow it. Both are
+    // needed only for `SearchError::NoOrder`.
     let mut furthest = Vec::new();
     let mut stuck_at = search.candidates();
     // The length of the prefix that `furthest` still shares with the path.
@@ -166,8 +167,8 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
         }
         shared = shared.min(path.len().saturating_sub(1));
     }
-    let names = |list: Vec<usize>| list.into_iter().map(|i| calls[i].id).collect();
-    Err(SearchError::NoOrder { done: names(furthest), next: names(stuck_at) })
+    let ids = |list: Vec<usize>| list.into_iter().map(|i| calls[i].id).collect();
+    Err(SearchError::NoOrder { done: ids(furthest), next: ids(stuck_at) })
 }
 
 impl<M: Model> Search<'_, M> {

@@ -203,8 +203,9 @@ impl Links {
 async fn forward(caller: TcpStream, target: u16, owner: usize, state: watch::Receiver<State>) {
     let Ok(member) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await else { return };
     let _ = (caller.set_nodelay(true), member.set_nodelay(true));
-    // An unidentified caller counts as every member. So the link is checked only once the request has begun:
-    // otherwise, while one member is refused, the others could not reconnect to each other either.
+    // Wait for the request's first bytes, which identify the caller, before any link is checked. Every fault
+    // on the owner's links applies to an unidentified caller, so otherwise one refused link would keep all
+    // members from reconnecting to the owner.
     let mut head = vec![0; LONGEST_HEAD];
     let Ok(length) = caller.peek(&mut head).await else { return };
     let (from_caller, to_caller) = caller.into_split();
@@ -255,7 +256,8 @@ struct Pump {
 impl Pump {
     async fn run(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         let mut buffer = vec![0; 64 << 10];
-        // Without a distance nothing is in flight, so a member that does not read soon blocks the sender.
+        // Without a simulated distance, the window is only one buffer. So if the receiver stops reading, the
+        // sender is soon blocked.
         let is_near = self.state.borrow().distance == Distance::default();
         let window = &Semaphore::new(if is_near { buffer.len() } else { WINDOW });
         let (departures, mut in_flight) = mpsc::unbounded_channel();

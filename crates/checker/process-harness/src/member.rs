@@ -27,9 +27,10 @@ pub struct Member {
     pub initial_cluster: String,
     /// The value of `--initial-cluster-state`; empty for the default.
     pub state: &'static str,
-    /// The value of `--replica-of`; empty unless the server is a replica.
+    /// The value of `--replica-of`: the URLs of the servers to copy from. Empty unless this server is a
+    /// replica, which copies a cluster without being a member.
     pub sources: String,
-    /// See [`Launch::log`].
+    /// The file for the server's standard error: see [`Launch::log`].
     pub log: Option<PathBuf>,
 }
 
@@ -129,6 +130,6 @@ fn usual_flags(
 /// is a member's id, the id of its leader, and its term.
 pub fn agreed_leader(statuses: &[(u64, u64, u64)]) -> Option<usize> {
     let &(_, leader, term) = statuses.first()?;
-    let agree = statuses.iter().all(|&(_, other, at)| (other, at) == (leader, term));
+    let agree = statuses.iter().all(|&(_, its_leader, its_term)| (its_leader, its_term) == (leader, term));
     statuses.iter().position(|&(id, _, _)| agree && id == leader)
 }

@@ -52,8 +52,9 @@ impl Port {
         let Some(Ok(listener)) = port.lock.try_lock().ok().map(|()| TcpListener::bind(port.address())) else {
             return Ok(None);
         };
-        // The probe's listener is shut down, not just closed. A child that another thread is starting has
-        // copies of all descriptors until its `exec`, and would keep the port bound.
+        // The listener was bound only to test that the port is free. It is shut down, not just closed. A
+        // child that another thread is starting has copies of all descriptors until its `exec`, and would
+        // keep the port bound.
         let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
         Ok(Some(port))
     }

@@ -37,7 +37,8 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// Environment variables in addition to those of this process.
     pub environment: Vec<(String, String)>,
-    /// The file to which standard error is appended. Without one, the log lasts as long as the [`Process`].
+    /// The file to which standard error is appended. With `None`, the log is a temporary file that is deleted
+    /// with the [`Process`].
     pub log: Option<PathBuf>,
 }
 
@@ -84,7 +85,7 @@ impl Launch {
 pub struct Process {
     child: Child,
     log: File,
-    /// The offset of this process's first line.
+    /// The offset in `log` of this process's first line. Earlier starts may have written to the same file.
     log_start: u64,
     /// Whether the log file outlives the process. If it does not, a test that panics prints the end of the
     /// log.
@@ -120,8 +121,8 @@ impl Process {
     /// Fails with the server's log if the server exits, or is not ready within `limit`.
     pub fn ready_when(&self, limit: Duration, mut is_ready: impl FnMut() -> bool) -> Result<()> {
         let settled = poll(limit, || {
-            // The exit status is read first, since a server may become ready and exit between two polls, and
-            // then counts as ready.
+            // A server that became ready and then exited must count as ready. So `is_ready` is called after
+            // the exit status is read, and sees all that the server did before that exit.
             let status = self.ended();
             if is_ready() { Some(Ok(())) } else { status.map(Err) }
         });
@@ -209,8 +210,9 @@ impl Drop for Process {
     }
 }
 
-/// Calls `check` until it returns something. The pause grows with the wait, so that a measured time is at
-/// most 1 ms or 1% too long.
+/// Calls `check` until it returns `Some`, or until `limit` has passed. The pause between calls is 1% of the
+/// time waited so far, between 1 ms and 10 ms. A caller that measures the wait overestimates it by at most
+/// one pause.
 fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let begun = Instant::now();
     loop {

@@ -1,8 +1,8 @@
 //! Finds the command that a command line names in a tree of commands, parses its flags, and runs it.
 //!
 //! Scripts read the error messages, so they keep etcd's two forms. After an invalid command line, a command
-//! that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command for files points to
-//! `--help`, as etcdutl does.
+//! that connects to a cluster (a *client*) prints its usage, as etcdctl does. A command that works on local
+//! files points to `--help`, as etcdutl does.
 
 use go_compat::command::{arguments, find, help, known, nearest_flag, usage};
 use go_compat::flags::{FlagError, Flags};
@@ -76,11 +76,14 @@ pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failur
 /// A command or a flag is unknown, or a value is invalid.
 pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
     let (path, rest) = find(root, line);
+    // `path` has the commands from the root to the named one, and `rest` the other words of the line.
+    // `inherited` adds the flags that the named command inherits.
     let path = inherited(&path);
     let command = path[path.len() - 1];
     let is_etcdctl = root.name() == "etcdctl";
-    // An unknown command is reported before the flags are parsed, because they belong to the command that was
-    // meant, and would cause a misleading error.
+    // An unknown command is reported before the flags are parsed, because the flags belong to the command
+    // that was meant, and would cause a misleading error. `arguments` returns the positions of the words that
+    // are neither flags nor their values.
     if let Some(word) = arguments(&path, &rest).first().map(|at| &rest[*at]) {
         if is_etcdctl && path.len() == 1 {
             return Err(unknown_to_etcdctl(word));
@@ -112,9 +115,11 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
         (_, Some(word)) => return Err(unknown_command(&path, word, command.like(word).first().copied())),
     }
     if !is_etcdctl && !is_etcdctl_alias(command) && !flags.is_set("help") {
+        // Refuses a flag that selects keys, such as `--namespace`, if it is empty or has surplus values.
         selectors::check(&flags)?;
     }
-    // An alias gets etcdctl's tree as its root, because `txn` looks up the requests in its input there.
+    // An alias gets etcdctl's tree as its root, because `txn` reads commands such as `put` from its input,
+    // and looks them up below the root.
     let root = if is_etcdctl_alias(command) { &ETCDCTL } else { path[0] };
     Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root, path })
 }

@@ -146,7 +146,8 @@ fn converge(
         began: Instant::now(),
     };
     connect(call, &mut real_world)?;
-    // From here on, the goal also names the new machines that cannot work, which the run leaves out.
+    // `first_plan` returns the goal with `unfit` filled in: the new machines that cannot run their server.
+    // The run leaves them out.
     let (goal, mut plan) = fitness::first_plan(goal, &real_world.inspect()?)
         .map_err(|why| format!("{why}\nNo machine was changed."))?;
     print(&mut real_world, &plan);
@@ -174,8 +175,9 @@ fn converge(
         .to_owned())
 }
 
-/// Reads the goal, and each machine's files, from the folder. Except in a dry run, it also rewrites the
-/// derived files, which records their digests before any machine has them.
+/// Reads the goal, and each machine's files, from the folder. Except in a dry run, it also writes the
+/// machines' derived files into the folder. That records their digests in the folder's history before any
+/// machine has the files.
 fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>), Failure> {
     let mut folder = Folder::open(dir)?;
     // `lists` has the members, and then the standbys.
@@ -222,6 +224,7 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
             )?,
         );
     }
+    // Pairs the serial number of each certificate of a machine with its host, for `holders`.
     let serials = |host: &String| {
         Vec::from_iter(
             folder.record.of(&Owner::machine(host)).map(|entry| (entry.serial.clone(), host.clone())),
@@ -252,8 +255,8 @@ fn connect(call: &Call, real_world: &mut RealWorld) -> Result<(), String> {
     for host in goal.contacted() {
         let is_absent = goal.history.absent.contains(host);
         let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {
-            // A refused login at a removed, absent machine does not end the run, because its address may
-            // belong to another owner by now.
+            // A fatal error, such as a refused login, ends the run. An absent machine is the exception,
+            // because its address may belong to another owner by now.
             Err(ssh::OpenError::Fatal(why)) if !is_absent => return Err(why),
             opened => opened.map_err(|error| error.to_string()),
         };

@@ -75,8 +75,9 @@ fn run(call: &Call) -> Result<String, Failure> {
     {
         eprintln!("overwriting {file}");
     }
-    // The owners are the names by which `cert revoke` finds the certificate. The names that `all_hosts` adds
-    // count only if no host was given, and then only the first.
+    // The owners are the names by which `cert revoke` finds the certificate. They are the user, or the hosts
+    // in the arguments. Without arguments, the owner is the first of `hosts`, which is this machine's own
+    // name.
     let owners = match holder {
         Holder::Client(user) => vec![Owner::User(user.to_owned())],
         _ if call.args.is_empty() => hosts.iter().take(1).map(|own| Owner::machine(own)).collect(),
@@ -84,8 +85,8 @@ fn run(call: &Call) -> Result<String, Failure> {
     };
     let certs = Path::new(dir);
     files::create(certs, 0o777)?;
-    // The record also imports the certificates in the machines' directories, if `certs` is part of a cluster
-    // folder.
+    // If `certs` is part of a cluster folder, opening the record also adds the certificates in the machines'
+    // directories to the record.
     let mut record = Record::open(certs, &files::machines(certs))?;
     let made =
         record.issue(signer, (certs, name), holder, owners, call.flags.is_set("force")).map_err(|error| {

@@ -44,8 +44,8 @@ impl Assignment {
 
     /// Reads the value at the start of `text` into `self`, and returns how many bytes of `text` it occupies.
     fn read_value(&mut self, text: &str) -> usize {
-        // A quote opens a string only before the first unquoted (bare) character. `kept` is the length of the
-        // value without unquoted blanks at its end.
+        // `is_bare` is set once the value has an unquoted character. From then on, systemd reads a quote as
+        // an ordinary character. `kept` is the length of the value without unquoted blanks at its end.
         let mut chars = text.char_indices();
         let mut quote = None;
         let mut is_bare = false;
@@ -80,7 +80,7 @@ impl Assignment {
     }
 
     /// The value that the operator intended, without a trailing comment, and in a spelling that every release
-    /// accepts. No error message shows a secret.
+    /// of Cairn accepts. No error message shows a secret.
     pub(crate) fn intended_value(&self) -> Result<String, String> {
         let name = &self.name;
         let flag = flag_of(&self.name);
@@ -89,8 +89,8 @@ impl Assignment {
         } else if self.has_open_quote {
             return Err(format!("the value of {name} lacks its closing quote"));
         }
-        // The value of such a flag never contains a `#`, so a `#` must begin a comment. In other values, such
-        // as secrets and paths, it could be meant literally.
+        // Some flags, such as numbers, durations and log levels, never have a `#` in their value, so a `#`
+        // must begin a comment. In other values, such as secrets and paths, a `#` could be meant literally.
         let never_contains_hash = |flag: &Flag| match flag.kind {
             Kind::Text | Kind::List | Kind::Set => {
                 ["-limit", "-retention", "-schedule", "-history", "-level"]
@@ -162,18 +162,18 @@ pub(crate) fn line(name: &str, value: &str) -> String {
 pub(crate) fn corrected(text: &str) -> Result<String, (usize, String)> {
     let mut result = String::new();
     let mut end = 0;
-    // Before version 254, systemd continues a comment that ends with a backslash on the next line, so a space
-    // is added after the backslash.
-    let comments = |text: &str| text.replace("\\\n", "\\ \n");
+    // If a comment ends with a backslash, systemd before version 254 reads the next line as part of the
+    // comment. A space after the backslash prevents that.
+    let correct_comments = |text: &str| text.replace("\\\n", "\\ \n");
     for one in assignments(text) {
         let intended_value = one.intended_value().map_err(|why| (one.line, why))?;
-        result += &comments(&text[end..one.span.start]);
+        result += &correct_comments(&text[end..one.span.start]);
         // A trailing comment moves to its own line above the assignment.
         result.extend(one.comment.map(|at| format!("{}\n", one.value[at..].trim_matches([' ', '\t', '\\']))));
         result += &line(&one.name, &intended_value);
         end = one.span.end;
     }
-    Ok(result + &comments(&text[end..]))
+    Ok(result + &correct_comments(&text[end..]))
 }
 
 #[cfg(test)]

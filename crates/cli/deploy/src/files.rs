@@ -9,26 +9,30 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest as _, Sha256};
 
 /// The files of a machine that come from the CAs. A running server reloads them. Other code relies on this
-/// order: the two CAs, the certificates with their keys, and the two revocation lists, each time with the
-/// clients' first.
+/// order: the two CAs, the certificates with their keys, and the two revocation lists, and within each of
+/// these three groups, the files for clients before those for peers.
 pub(crate) const ISSUED: [&str; 8] =
     ["ca.crt", "peer-ca.crt", "server.crt", "server.key", "peer.crt", "peer.key", "ca.crl", "peer-ca.crl"];
 /// The file with the settings that all machines share.
 pub(crate) const SHARED: &str = "cluster.env";
 
+/// The mode of a file that only its owner may read.
 pub(crate) const PRIVATE: u32 = 0o600;
+/// The mode of a file that everyone may read.
 pub(crate) const PUBLIC: u32 = 0o644;
 
 /// Returns the cluster folder that `certs` belongs to, if `certs` is the `certs` directory of one.
 pub(crate) fn cluster_of(certs: &Path) -> Option<PathBuf> {
-    // Both paths are tried, because `certs` may be `.` or a symbolic link.
+    // The path is tried both as given and in its canonical form, because `certs` may be `.` or a symbolic
+    // link.
     let spellings = [certs.to_owned(), certs.canonicalize().ok()?];
     let mut above = spellings.iter().filter(|path| path.ends_with("certs")).filter_map(|path| path.parent());
     let dir = above.find(|dir| dir.join(SHARED).exists())?;
     Some(if dir == Path::new("") { ".".into() } else { dir.to_owned() })
 }
 
-/// The machines' folders beside `certs`, including those of machines that are no longer listed.
+/// The machines' own subdirectories of the cluster folder that `certs` belongs to, including those of
+/// machines that are no longer listed.
 pub(crate) fn machines(certs: &Path) -> Vec<PathBuf> {
     cluster_of(certs).iter().flat_map(|dir| entries(dir)).filter(|folder| is_machine(folder)).collect()
 }
@@ -70,7 +74,7 @@ pub(crate) fn bytes(file: &Path) -> Result<Vec<u8>, String> {
     fs::read(file).map_err(|error| file_error(file, &error))
 }
 
-/// The files of a directory, without hidden ones and editors' copies.
+/// The contents of a directory's files by name, without hidden files and editors' backup copies.
 pub(crate) fn all(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let named = entries(dir).filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)));
     let wanted =

@@ -47,8 +47,9 @@ pub(crate) struct FolderHistory {
     pub absent: BTreeSet<String>,
     /// The digests of the files that the folder has had for each machine, since all machines last matched it.
     pub written: BTreeMap<String, BTreeSet<String>>,
-    /// Whether all machines have ever matched the folder. Until then, they can have earlier certificates and
-    /// lists of machines, which Cairn 0.5.0 did not record.
+    /// Whether there has been a time at which all machines matched the folder. Until then, a machine can have
+    /// earlier certificates and lists of members and standbys that `written` lacks, because Cairn 0.5.0 did
+    /// not record them.
     pub is_complete: bool,
     /// Whether `apply` has begun to create the cluster, and has not yet seen authentication enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -104,7 +105,8 @@ impl Folder {
             }
         }
         let mut shared = if is_used { Shared(read(&dir.join(SHARED))?) } else { Shared::new()? };
-        // Only the syntax check matters here. The corrected text is derived again for each machine.
+        // `corrected` rewrites shell syntax that systemd would misread. Only its syntax errors matter here:
+        // the rewritten text is derived again for each machine.
         check::corrected(&dir.join(SHARED), &shared.0)?;
         // The variables that name the revocation lists are added if they are missing.
         shared.add_lists();
@@ -123,7 +125,7 @@ impl Folder {
         Ok(folder)
     }
 
-    /// The members and the standbys.
+    /// The hosts of the members, and the hosts of the standbys.
     pub(crate) fn lists(&self) -> Result<[Vec<String>; 2], String> {
         let [members, standbys] = [JOIN, STANDBYS].map(|name| self.shared.get(name));
         // Parsing both lists together detects a host that is in both.
@@ -136,8 +138,8 @@ impl Folder {
         self.record.is_revoked(&Owner::machine(host))
     }
 
-    /// Derives and checks the settings of `hosts`, with the shared files that they name. Also returns
-    /// warnings.
+    /// Derives and checks the settings of `hosts`. Returns each host's settings together with the shared
+    /// files that these settings name, and the text of any warnings.
     pub(crate) fn settings(&self, hosts: &[String]) -> Result<(BTreeMap<String, Files>, String), String> {
         let [members, standbys] = self.lists()?;
         let mut warnings = BTreeSet::new();
@@ -150,7 +152,8 @@ impl Folder {
         Ok((all, String::from_iter(warnings.iter().map(|warning| format!("warning: {warning}\n")))))
     }
 
-    /// Adds the CAs, the revocation lists and all other files of each machine's folder.
+    /// Adds to each machine's entry in `machines` the CA files, the revocation lists, and all other files in
+    /// that machine's directory within the cluster folder.
     pub(crate) fn complete(&mut self, machines: &mut BTreeMap<String, Files>) -> Result<(), String> {
         let mut common = self.record.lists()?;
         for ca in ["ca.crt", "peer-ca.crt"] {
@@ -254,8 +257,8 @@ pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
     write(dir, ".gitignore", &text, PUBLIC)
 }
 
-/// A digest of settings that ignores their spelling, and `ETCD_INITIAL_CLUSTER_STATE`. The lists of machines
-/// are included only with `counts_lists`.
+/// A digest of settings that ignores their spelling, and `ETCD_INITIAL_CLUSTER_STATE`. The variables that
+/// list the machines are included only if `counts_lists` is true.
 pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
     let pairs = variables.iter().filter(|(name, _)| !uncounted(counts_lists).contains(&name.as_str()));
     digest(String::from_iter(pairs.map(|(name, value)| format!("{name}={value}\0"))).as_bytes())

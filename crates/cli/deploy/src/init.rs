@@ -54,7 +54,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     let dir = Folder::named(call);
     let mut folder = Folder::open(dir)?;
     let certs = folder.certs.clone();
-    // `known` has the members and the standbys before the change, and `lists` has them after it.
+    // `known` is the array `[members, standbys]` before the change, and `lists` is that array after it.
     let known = folder.lists()?;
     let signer = cert::signer(call, &certs)?;
     change_lists(call, &mut folder)?;
@@ -131,8 +131,10 @@ fn run(call: &Call) -> Result<String, Failure> {
         issue(&dir.join(host), "server", Holder::Server(&names), Owner::machine(host), is_new)?;
         issue(&dir.join(host), "peer", Holder::Peer(&names), Owner::machine(host), is_new)?;
     }
-    // Each machine's certificates, keys and revocation lists are added to its settings.
+    // `machines` has only each machine's settings so far. `complete` adds its certificates, keys and
+    // revocation lists.
     folder.complete(&mut machines)?;
+    // The folder is new if it has no `cluster.env` yet.
     let is_new = !dir.join(files::SHARED).exists();
     folder.write(&machines)?;
     folder.write_client(&hosts)?;

@@ -5,15 +5,17 @@
 //!
 //! **Idea.** One directory, the *cluster folder* or just *the folder*, describes the cluster. `init` and
 //! `cert` change only that folder. `apply` observes the machines, and performs the next step that a pure
-//! function derives from the folder and these facts. It records no steps, so running it again resumes it.
+//! function derives from the folder and these observations. `apply` need not record its steps: after an
+//! interruption, another run continues from the state that it observes.
 //!
 //! **Terms.**
 //!
 //! - A *machine* is identified by its *host*, a DNS name or an IP address. It is *listed* if the folder has
 //!   it as a member or a standby. A *standby* is a replica that copies the cluster without being a member, so
-//!   that it can be promoted. A *removed* machine was taken off the folder's lists. It is *absent* if it is
-//!   out of the cluster, but was unreachable, so that its service is not disabled yet. The folder's *history*
-//!   remembers these machines, and the digests of the files that were written for each machine.
+//!   that it can be promoted. A *removed* machine was taken off the folder's lists. A removed machine is
+//!   *absent* if it has left the cluster, but its service is not disabled yet because the machine was
+//!   unreachable. The folder's *history* remembers the removed and the absent machines, and the digests of
+//!   the files that were written for each machine.
 //! - The *goal* is what the folder and the command line want. The *facts* are what `apply` has observed over
 //!   SSH and at the client ports.
 //! - The *settings* are the variables in a machine's `cairn.env`. They derive from the folder's

@@ -34,9 +34,10 @@ const REMOVED_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Status {
     /// The client URLs of all members.
     endpoints: Vec<String>,
-    /// Further client URLs of all members, which `hold` does not affect.
+    /// A second client URL of each member, which the control `hold` does not stall.
     bypass_endpoints: Vec<String>,
-    /// Whether `hold` stalls the connections to `endpoints`.
+    /// Whether the control `hold` is in effect, which stalls the connections to `endpoints` until the control
+    /// `release`.
     held: bool,
     /// The URL of the control port.
     control: String,
@@ -169,8 +170,8 @@ impl Cluster {
         up.map(|process| process.handle.member().store().current_revision()).fold(self.revision, i64::max)
     }
 
-    /// Records what clients have done to the cluster, before a control can kill the only members that know
-    /// it.
+    /// Records the highest revision, and which members clients have removed. This precedes each control,
+    /// which may kill the only members that know these facts.
     fn observe(&mut self) {
         self.revision = self.revision();
         let removed: Vec<bool> = self.nodes.iter().map(|node| self.is_removed(node.id)).collect();
@@ -221,7 +222,8 @@ impl Cluster {
             Control::CutWatches => return Ok(Some(self.cut_watches())),
             Control::Hold => {
                 self.nodes.iter_mut().for_each(|node| node.hold(true));
-                // The members finish the requests that they have read, so that those watches are cut too.
+                // A member may already have read a request that creates a watch. Wait for such requests to
+                // finish, so that their watches are cut (broken off) too.
                 self.settle().await?;
                 return Ok(Some(self.cut_watches()));
             }
@@ -233,7 +235,8 @@ impl Cluster {
             Control::Inject(fault, member) => Some(self.inject(fault, member.as_deref()).await?),
             Control::Recover(fault, member) => Some(self.recover(fault, member.as_deref()).await?),
             Control::Advance(by) => loop {
-                // None means that the leader has just changed, and no clock was advanced.
+                // `advance_leases` moves the leader's clock for leases forward. It returns None without doing
+                // so if the leader has just changed, and the loop then tries the new leader.
                 let (_, leader) = self.settled_leader().await?;
                 if let Some(expired) = leader.run(|controls| controls.advance_leases(by)).await? {
                     break Some(Effect::ExpiredLeases(expired));
@@ -263,7 +266,8 @@ impl Cluster {
             }
         };
         accepted(leader.run(|controls| controls.expire(lease)).await)?;
-        // The holder must not learn of the expiry while a running member still has its keys.
+        // The client that holds the lease must not learn of the expiry while a running member still has the
+        // lease's keys.
         self.settle().await?;
         // `report_expiry` informs the lease's keep-alive streams without waiting for their next renewal.
         self.nodes.iter().for_each(|node| node.switches.report_expiry(lease));
@@ -279,7 +283,8 @@ impl Cluster {
         }
         let index = self.find(member.unwrap_or("leader")).await?;
         let node = &mut self.nodes[index];
-        // A paused or partitioned member can still be killed. Any other fault needs a member without one.
+        // A paused or partitioned member can still be killed. A pause or a partition needs a member that has
+        // no fault yet.
         let is_possible = node.state == State::Running || fault == Fault::Killed && node.process.is_some();
         if !is_possible {
             return Err(Error::Conflict(format!("{} is already {}", node.name, node.state.name())));
@@ -442,7 +447,8 @@ impl Cluster {
             if node.state == State::Faulty(Fault::Paused) || self.is_removed(node.id) {
                 continue;
             }
-            // A resumed member may still have to read what a killed leader has sent to it.
+            // A resumed member may still have to read what a killed leader has sent to it. So a running
+            // member is not settled while it has a connection from a killed member.
             let mut killed = self.nodes.iter().filter(|other| other.state == State::Faulty(Fault::Killed));
             let is_connected = |other: &Node| process.handle.member().active_since(other.id).is_some();
             is_settled &= node.state != State::Running || !killed.any(is_connected);
@@ -454,8 +460,8 @@ impl Cluster {
                 if follows == node.id || node.state != State::Running || !is_running(follows) {
                     process.controls().suspect_leader();
                 }
-                // This member has no usable leader. It must know that (ID 0), and if it belongs to a quorum,
-                // it must still find the new leader.
+                // This member has no usable leader. It is settled once it reports that, with the leader ID 0.
+                // But a member of a running quorum is not settled until it follows the new leader.
                 is_settled &= follows == 0 && !(has_quorum && node.state == State::Running);
             }
         }

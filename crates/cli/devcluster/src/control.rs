@@ -41,15 +41,17 @@ pub(crate) enum Control {
     Status,
     /// Advances the lease clock.
     Advance(Duration),
-    /// Expires the lease of a key, or of the holder of the lock or election with this name.
+    /// Expires the lease of the key with this name. The name can also be that of a lock or an election, whose
+    /// holder then loses its lease.
     Expire(String),
     /// Injects a fault into a member, by default the leader.
     Inject(Fault, Option<String>),
-    /// Ends a fault of a member, by default of all that have it.
+    /// Ends a fault of the named member, by default of all members that have this fault.
     Recover(Fault, Option<String>),
     /// Ends all watch streams with the code `Unavailable`.
     CutWatches,
-    /// Stalls the connections of clients, except at the bypass endpoints, and ends all watch streams.
+    /// Stalls the connections of clients, and ends all watch streams. Each member has a second client URL,
+    /// its bypass endpoint, which is not stalled.
     Hold,
     /// Ends a [`Control::Hold`].
     Release,

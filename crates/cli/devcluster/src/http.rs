@@ -68,7 +68,8 @@ async fn perform(
     if head.headers.contains_key(ORIGIN) {
         return Err((StatusCode::FORBIDDEN, "requests from web pages are not accepted".to_owned()));
     }
-    // A body is refused. If it were ignored, /kill with {"member": "m2"} would kill the leader.
+    // A body other than `{}` is refused. If it were ignored, /kill with {"member": "m2"} would name no
+    // member, and so kill its default target, the leader.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}")) {
         let message = "parameters belong in the query, as in /kill?member=m2, not in the body";
         return Err((StatusCode::BAD_REQUEST, message.to_owned()));

@@ -1,8 +1,8 @@
 //! The throwaway cluster of `cairn dev`, and the controls with which a test injects faults.
 //!
 //! All members run in this process, started by `embed`, and talk over loopback TCP like any others. A
-//! separate HTTP port accepts the controls. The members' own ports do not have these routes, in this mode or
-//! any other.
+//! separate HTTP port accepts the controls. The members' own ports never accept controls, in `cairn dev` or
+//! in any other server.
 //!
 //! Controls run one at a time. Each returns only when a client can observe its effect: after a fault, when
 //! the remaining members have elected a leader and caught up, or have noticed that they lack a quorum. One
@@ -37,7 +37,7 @@ pub const MAX_MEMBERS: usize = 9;
 
 /// Starts a cluster, calls `ready` with its status as one line of JSON, and serves controls. Dropping the
 /// future stops the members and removes their data. The members listen for clients on consecutive ports from
-/// `first_port` on, or on free ports if that is 0.
+/// `first_port` on. If `first_port` is 0, they listen on any free ports.
 ///
 /// # Errors
 /// The cluster cannot start, `ready` fails, or a member fails.
@@ -62,6 +62,8 @@ pub async fn run(
         loop {
             tokio::select! {
                 biased;
+                // A member has ended by itself. `retire` records that it was removed from the cluster, or
+                // returns an error if it has failed.
                 (index, ended) = cluster.next_ended() => cluster.retire(index, ended)?,
                 Some(http::Call { control, response }) = requests.recv() => {
                     // A control is completed even if its client has disconnected.

@@ -93,6 +93,8 @@ impl Port {
 
     /// Refuses connections from now on. The member must have closed its listener.
     fn refuse(&mut self) {
+        // A socket that is bound but does not listen refuses connections, so the listening socket is replaced
+        // by such a one.
         self.socket = None;
         self.socket = Self::bind(self.address).ok();
     }
@@ -134,7 +136,8 @@ pub(crate) struct Node {
     /// The flags through which the controls change the running member's behaviour.
     pub(crate) switches: Arc<Switches>,
     pub(crate) process: Option<Process>,
-    /// The database of the killed process, which a background job may hold a little longer.
+    /// Lets the next start wait until the killed process's database is closed, since a background job may
+    /// keep it open a little longer.
     closing: Option<server::Closing>,
     /// Whether the connections to `client` stall, because of the control `hold`.
     is_held: bool,
@@ -215,8 +218,9 @@ impl Node {
             // All members are created together, so there is no need to check whether the others already know
             // this one.
             bootstrap_timeout: Duration::ZERO,
-            // A restarted member may have no quorum, and must still respond to clients at once, so it does
-            // not wait to be ready. If it has a quorum, the control `restart` does that waiting.
+            // Only the first start (ID 0) waits for the member to be ready. A restarted member may have no
+            // quorum, and must still respond to clients at once. If it has a quorum, the control `restart`
+            // waits for it instead.
             ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
             ..MemberConfig::new(directory.join(&self.name))
         };

@@ -32,7 +32,7 @@ struct Contents {
     /// The requests by the age of their responses, the oldest first.
     order: VecDeque<(Instant, Bytes)>,
     bytes: usize,
-    /// How often the cache was cleared.
+    /// The number of times that the cache was cleared.
     generation: u64,
 }
 
@@ -45,7 +45,8 @@ struct CachedResponse {
 }
 
 impl Cache {
-    /// The cached response to a request, if it is not older than `revision`.
+    /// The cached response to a request, if the response has at least `revision` and is younger than
+    /// [`MAX_AGE`].
     pub(crate) fn get(&self, request: &Bytes, revision: i64) -> Option<Bytes> {
         self.get_at(request, revision, Instant::now())
     }
@@ -57,7 +58,8 @@ impl Cache {
         is_usable.then(|| response.encoded.clone())
     }
 
-    /// How often the cache was cleared. Read it before forwarding a request, and pass it to [`Cache::put`].
+    /// The number of times that the cache was cleared. Read it before forwarding a request, and pass it to
+    /// [`Cache::put`].
     pub(crate) fn generation(&self) -> u64 {
         self.0.lock().generation
     }

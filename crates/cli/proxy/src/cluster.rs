@@ -14,9 +14,9 @@ use crate::upstream::Upstream;
 /// Serves `MemberList`.
 pub(crate) struct Members {
     pub(crate) upstream: Upstream,
-    /// `--advertise-client-url`; if it is empty, clients get the members.
+    /// This proxy's `--advertise-client-url`. If it is empty, clients get the cluster's real member list.
     pub(crate) advertised: String,
-    /// The registered proxies, with `--resolver-prefix`.
+    /// The proxies that have registered under `--resolver-prefix`. `None` without that flag.
     pub(crate) registry: Option<Registry>,
 }
 

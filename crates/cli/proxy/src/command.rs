@@ -8,7 +8,7 @@ use crate::{Proxy, gateway, grpc_proxy};
 pub enum ParsedCommand {
     /// Run this proxy. The strings are surplus arguments, which have no effect, as in etcd.
     Serve(Proxy, Vec<String>),
-    /// Print this and exit.
+    /// Print the two texts, and exit with the code.
     Stop {
         /// For standard output.
         stdout: String,
@@ -24,7 +24,7 @@ pub struct Command {
     /// The command's name.
     pub name: &'static str,
     about: &'static str,
-    /// The help of `start`.
+    /// The one-line description of the subcommand `start`, for the help.
     pub start: &'static str,
     /// The flags of `start`.
     pub flags: &'static [Flag],
@@ -198,21 +198,21 @@ pub fn read(program: &str, line: &[String]) -> ParsedCommand {
             None => Ok(words),
         }
     });
-    let (start, others): (Vec<String>, Vec<String>) = match words {
+    let (start_words, surplus_arguments): (Vec<String>, Vec<String>) = match words {
         Ok(words) => words.into_iter().partition(|word| word == "start"),
         Err(message) => {
             let stderr = format!("Error: {message}\n{}\n{message}", command.start_usage(program));
             return ParsedCommand::Stop { stdout: String::new(), stderr, code: 1 };
         }
     };
-    if start.is_empty() {
+    if start_words.is_empty() {
         return print(command.help(program));
     }
     if flags.is_set("help") {
         return print(format!("{}\n\n{}", command.start, command.start_usage(program)));
     }
     match (command.read)(&flags) {
-        Ok(proxy) => ParsedCommand::Serve(proxy, others),
+        Ok(proxy) => ParsedCommand::Serve(proxy, surplus_arguments),
         Err(message) => {
             ParsedCommand::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 }
         }

@@ -33,7 +33,8 @@ impl Discovery {
         }
     }
 
-    /// The endpoints; none if there is no domain, or none of them can be trusted.
+    /// Returns the trusted endpoints in the domain's SRV records. The list is empty if no domain is set, or
+    /// if no endpoint can be trusted.
     ///
     /// # Errors
     /// The domain has no records, or the CAs cannot be read.

@@ -2,8 +2,8 @@
 //!
 //! Each connection goes to an active endpoint. Endpoints from SRV records are chosen by weight among those
 //! with the best priority, and other endpoints in turn. An endpoint that fails to connect is inactive until
-//! it accepts a connection again, which is retried every `--retry-delay`. If all are inactive, each is tried
-//! for the client.
+//! it accepts a connection again, which is retried every `--retry-delay`. If a client connects while all
+//! endpoints are inactive, the gateway tries each of them at once.
 
 use std::io;
 use std::net::SocketAddr;
@@ -60,18 +60,18 @@ impl Config {
         } else {
             // Each endpoint becomes an SRV record whose target is a plain host name. Endpoints from the flag
             // have that form already.
-            let full =
+            let with_plain_host =
                 |endpoint: ClientEndpoint| Service { target: endpoint.record.host(), ..endpoint.record };
-            discovered.into_iter().map(full).collect()
+            discovered.into_iter().map(with_plain_host).collect()
         };
         if records.is_empty() {
             return Err("no endpoints found".to_owned());
         }
         let at = address(&self.listen).await?;
         refuse_loop(at, &records).await?;
-        // The two options are `SO_REUSEADDR` and `SO_REUSEPORT`.
+        // The two `false` arguments are for the socket options `SO_REUSEADDR` and `SO_REUSEPORT`.
         let listener = bind(at, false, false).map_err(|error| crate::bind_error(at, &error))?;
-        // Each client needs a second connection to the cluster.
+        // Each client needs two connections, its own and one to the cluster, so the limit is halved.
         let limit = ConnectionLimit::new((running.connections / 2).max(1));
         let listener = Listener::from(listener).limited(limit).listen().map_err(|error| error.to_string())?;
         let remotes = Arc::new(Remotes::new(records));
@@ -94,7 +94,7 @@ impl Config {
     }
 }
 
-/// The host and the port of an endpoint. Its scheme is ignored.
+/// Converts an endpoint to an SRV record ([`Service`]) with its host and port. Its scheme is ignored.
 fn record(endpoint: &str) -> Result<Service, String> {
     let place = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     let place = place.split(['/', '?', '#']).next().unwrap_or_default();
@@ -151,7 +151,7 @@ impl Remote {
 
 struct Remotes {
     all: Vec<Remote>,
-    /// How often an endpoint was picked so far. Each pick is one *turn*.
+    /// The number of picks so far, of all endpoints together. Each pick is one *turn*.
     turn: AtomicUsize,
 }
 
@@ -229,8 +229,8 @@ impl Remote {
     }
 }
 
-/// The index of the endpoint for a turn. In each round an endpoint gets as many turns as its weight, and one
-/// turn without a weight.
+/// The index of the endpoint for a turn. An endpoint's *share* is its weight, or 1 if the weight is 0. A
+/// *round* has as many turns as the sum of the shares, and each endpoint gets its share of them on average.
 fn chosen(weights: &[u16], turn: usize) -> usize {
     let shares: Vec<usize> = weights.iter().map(|weight| usize::from(*weight).max(1)).collect();
     let round: usize = shares.iter().sum();

@@ -45,7 +45,7 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 #[derive(Clone, Debug)]
 pub struct Config {
     listen: String,
-    /// `--metrics-addr`: whether over TLS, and the address.
+    /// `--metrics-addr`: whether the metrics port uses TLS, and its address.
     metrics: Option<(bool, String)>,
     endpoints: Vec<String>,
     discovery: Discovery,
@@ -61,7 +61,8 @@ pub struct Config {
     /// `--resolver-prefix` and `--resolver-ttl`.
     resolver: Option<(String, i64)>,
     namespace: Namespace,
-    /// `--experimental-serializable-ordering`.
+    /// `--experimental-serializable-ordering`: whether a serializable read must be at least as new as all
+    /// earlier responses of the proxy.
     in_order: bool,
     has_profiles: bool,
     logs_payloads: bool,
@@ -134,7 +135,9 @@ impl Config {
         self.is_debug
     }
 
-    /// Serves until the process stops.
+    /// Serves until the process stops. `resolver` is the DNS resolver for SRV records, and is unrelated to
+    /// `--resolver-prefix`. `running` has the limits of the process, its callback for readiness, and its stop
+    /// signal.
     ///
     /// # Errors
     /// A certificate is invalid, or listening fails.
@@ -206,8 +209,8 @@ impl Config {
         let interval = self.sync_interval;
         let connect_again =
             async move || connect(&Settings { endpoints: client.endpoints(), ..settings }, interval).await;
-        // This serves until the stop. Meanwhile it starts the pool's other threads as needed, each with its
-        // own client of the cluster.
+        // `beside` runs until `until_stopped` completes. Meanwhile it starts the pool's other threads as
+        // needed, and each of them calls `connect_again` to get its own client of the cluster.
         shards::beside(threads, running.threads, connect_again, until_stopped).await;
         Ok(())
     }
@@ -285,8 +288,8 @@ impl Config {
         })))
     }
 
-    /// Reads the cluster's revision, so that a new proxy returns no response that is older than those of its
-    /// predecessor.
+    /// Reads the cluster's revision, so that a restarted proxy returns no response that is older than those
+    /// from before the restart.
     async fn recover_ordering(&self, services: &Services) {
         tracing::info!("waiting for linearized read from cluster to recover ordering");
         // The health check's linearizable read records the revision as a side effect.
@@ -299,7 +302,7 @@ impl Config {
 
 async fn listen(at: &str, acceptor: Acceptor, limit: &ConnectionLimit) -> Result<Listener, String> {
     let at = address(at).await?;
-    // The two options are `SO_REUSEADDR` and `SO_REUSEPORT`.
+    // The two `false` arguments leave `SO_REUSEADDR` and `SO_REUSEPORT` off.
     let listener = bind(at, false, false).map_err(|error| bind_error(at, &error))?;
     tracing::info!(address = %at, "listening for gRPC proxy client requests");
     Ok(Listener::tcp(listener, acceptor).limited(limit.clone()))
@@ -362,7 +365,8 @@ fn resolver(flags: &Flags) -> Result<Option<(String, i64)>, String> {
     }
 }
 
-/// `--metrics-addr`, which is a URL.
+/// Parses the URL of `--metrics-addr` into whether it uses TLS, and its address. Returns `None` for an empty
+/// URL.
 fn metrics_address(url: &str) -> Result<Option<(bool, String)>, String> {
     let address = |rest: &str| rest.split('/').next().unwrap_or_default().to_owned();
     match url.split_once("://") {

@@ -13,7 +13,7 @@ use transport::calls::gzip;
 const PREFIX: usize = 5;
 
 /// Wraps a request body so that it yields its messages uncompressed. A message with more than `limit` bytes
-/// in either form is an error.
+/// before or after decompression is an error.
 pub(crate) fn inflate_messages(
     body: impl hyper::body::Body<Data = Bytes, Error = std::io::Error> + Unpin + Send + 'static,
     limit: usize,

@@ -13,7 +13,8 @@ use crate::namespace::decode;
 use crate::seen::header_of;
 use crate::upstream::{Upstream, has_credentials};
 
-/// How often each endpoint is tried for a response that is new enough.
+/// The number of retries, for each endpoint, of a range whose response has an older revision than the proxy
+/// has already seen.
 const ATTEMPTS_PER_ENDPOINT: usize = 5;
 
 /// Serves `Range`.
@@ -22,7 +23,8 @@ pub(crate) struct Ranges {
     pub(crate) upstream: Upstream,
     pub(crate) cache: Arc<Cache>,
     pub(crate) metrics: Metrics,
-    /// `--experimental-serializable-ordering`.
+    /// `--experimental-serializable-ordering`: no response may have an older revision than an earlier
+    /// response.
     pub(crate) in_order: bool,
 }
 
@@ -40,8 +42,9 @@ impl Ranges {
         if !request.serializable {
             return self.upstream.forward_with_keys::<RangeRequest>(metadata, encoded_request).await;
         }
-        // The cluster must check the permissions of each request with credentials. The second header requests
-        // compacted revisions that Cairn has kept, which other clients must not get from the cache.
+        // Two kinds of request bypass the cache. If a request has credentials, the cluster must check its
+        // permissions. If it has `KEPT_HISTORY_HEADER`, it may read compacted revisions that Cairn has kept,
+        // which other clients must not get from the cache.
         let may_cache =
             !has_credentials(metadata) && !metadata.contains_key(api::tenants::KEPT_HISTORY_HEADER);
         if let Some(response) =
@@ -51,8 +54,8 @@ impl Ranges {
             return Ok(response);
         }
         self.metrics.cache_misses.inc();
-        // The generation changes when the cache is cleared. A response that was requested before that is not
-        // cached.
+        // The generation changes when the cache is cleared. If the cache is cleared while this request is in
+        // flight, `put` sees the old generation and does not store the response.
         let generation = self.cache.generation();
         let response = self.forward_serializable(metadata, &encoded_request).await?;
         if may_cache {

@@ -4,13 +4,13 @@ use prometheus::core::Collector;
 use prometheus::{Encoder as _, IntCounter, IntGauge, Registry, TextEncoder};
 use transport::TrafficCounters;
 
-/// The proxy's own metrics. Those of its calls are in `transport::calls`.
+/// The proxy's own metrics. The metrics of the RPCs that it serves are in `transport::calls`.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     pub(crate) registry: Registry,
     /// The number of watchers that share an upstream watch with an earlier watcher.
     pub(crate) watchers_coalesced: IntGauge,
-    /// Events that the cluster did not have to send again.
+    /// Events that the cluster did not have to send once more, because watchers shared an upstream watch.
     pub(crate) events_coalesced: IntCounter,
     pub(crate) cache_keys: IntGauge,
     pub(crate) cache_hits: IntGauge,
@@ -64,7 +64,8 @@ impl Metrics {
         let process = Registry::new();
         process_metrics::register(&process);
         for registry in [&self.registry, &process] {
-            // Writing to memory fails only for a family without samples, which a registry never gathers.
+            // Encoding into a `Vec` fails only for a metric family without samples, and `gather` returns no
+            // such family.
             let _ = TextEncoder::new().encode(&registry.gather(), &mut text);
         }
         text

@@ -65,8 +65,8 @@ impl Namespace {
     /// Adds the prefix to the keys of an encoded request.
     ///
     /// # Errors
-    /// The request is malformed, or a required key is empty. The proxy checks that itself, since the prefix
-    /// would hide it from the cluster.
+    /// The request is malformed, or a required key is empty. The proxy checks for empty keys itself, since
+    /// the cluster sees only the prefixed key, which is never empty.
     pub(crate) fn request<Q: RequestWithKeys>(&self, request: Bytes) -> Result<Bytes, Status> {
         if self.is_none() {
             return Ok(request);

@@ -40,7 +40,7 @@ pub(crate) struct Pages {
     /// The shared watches on the cluster, for the health check that creates a watch.
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) metrics: Metrics,
-    /// For requests to members over HTTP/1.
+    /// The client settings and the TLS client with which members' metrics are read over HTTP/1.
     pub(crate) web: Arc<(Settings, tls::Client)>,
     /// `--enable-pprof`.
     pub(crate) has_profiles: bool,
@@ -119,7 +119,8 @@ impl Pages {
 
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
-/// Whether an error only means that the cluster requires authentication, which shows that the cluster works.
+/// Whether an error only means that the request lacks a user or a permission. Such a refusal shows that the
+/// cluster works.
 fn is_refusal(status: &Status) -> bool {
     status.code() == Code::PermissionDenied || status.message() == api::Error::UserEmpty.message()
 }

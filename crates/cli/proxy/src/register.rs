@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::upstream::Upstream;
 
-/// The time between two attempts to register (etcd's).
+/// The time between two attempts to register, as in etcd.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of a single call.
@@ -40,6 +40,7 @@ struct Entry {
     metadata: serde_json::Value,
 }
 
+/// What a proxy publishes about itself: the name of its machine.
 #[derive(Default, Serialize, Deserialize)]
 struct About {
     #[serde(default)]
@@ -82,7 +83,8 @@ impl Registry {
         format!("{}/", self.prefix).into()
     }
 
-    /// The names and addresses of all registered proxies, if a client with this metadata may read them.
+    /// The names and addresses of all registered proxies. They are read with a client's gRPC `metadata`,
+    /// which has its credentials. Empty if that read fails.
     pub(crate) async fn proxies(&self, metadata: &MetadataMap) -> Vec<(String, String)> {
         let key = self.entries_prefix();
         let range_end = prefix_end(&key);
@@ -94,7 +96,8 @@ impl Registry {
         found.kvs.iter().filter_map(|pair| read(&pair.value)).collect()
     }
 
-    /// Registers the proxy until `stopping`, and again whenever the lease has expired.
+    /// Keeps the proxy registered until `stopping` completes. Registers it again whenever its lease has
+    /// expired.
     pub(crate) async fn keep(self: Arc<Registry>, stopping: impl Future<Output = ()>) {
         let mut stopping = std::pin::pin!(stopping);
         loop {

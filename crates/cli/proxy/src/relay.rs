@@ -27,8 +27,8 @@ type Pipe = (PipeReader, PipeWriter);
 /// The empty pipes that all connections share.
 pub(crate) struct Relay(Mutex<Vec<Pipe>>);
 
-/// A borrowed pipe, which returns to the relay when this is dropped. If it may still hold bytes of its
-/// connection, a new pipe replaces it, so that they reach no other client.
+/// A guard that returns its pipe to the relay when it is dropped. If the pipe may still hold bytes of its
+/// connection, the relay gets a new pipe instead, so that those bytes reach no other client.
 struct BorrowedPipe<'a> {
     relay: &'a Relay,
     pipe: Option<Pipe>,

@@ -39,7 +39,7 @@ impl Seen {
 
     /// Lowers the newest revision after the cluster was restored from a backup. `header` is from a
     /// linearizable response, and `before` is the newest revision that was known when its request was sent.
-    /// Only a restore can make the response older than that.
+    /// Only a restore can make the revision in `header` lower than `before`.
     pub(crate) fn correct(&self, header: &ResponseHeader, before: i64) {
         if header.revision < before {
             tracing::warn!(before, now = header.revision, "the cluster's revision has decreased");

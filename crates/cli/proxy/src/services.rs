@@ -42,7 +42,7 @@ const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 /// has etcd's text.
 const MIN_RECEIVE_LIMIT: usize = 4 << 20;
 
-/// Metadata of the connection, which are not passed on.
+/// The headers that concern only the hop from the client to the proxy. They are not forwarded to the cluster.
 const CONNECTION_METADATA: [&str; 6] =
     ["grpc-timeout", "grpc-encoding", "grpc-accept-encoding", "user-agent", "host", "content-length"];
 
@@ -97,7 +97,8 @@ impl Services {
         remote: Option<SocketAddr>,
         GrpcRequest { head, body, began, deadline, .. }: GrpcRequest,
     ) -> http::Response<Body> {
-        // Requests with the same headers share one `head`, which caches the lookup of their metrics.
+        // `head` is the request's path and headers, and requests with the same ones share it. `derived`
+        // caches the method's counters in it, so that they are looked up only once.
         let counters = head.derived(|| self.0.calls.of(head.parts.uri.path(), &head.parts.headers));
         let call = counters.start(began, deadline);
         let response = match call.is_expired() {
@@ -207,9 +208,9 @@ impl Services {
             | Method::AuthStatus
             | Method::Authenticate => {
                 let response = upstream.pass(method, metadata, request).await;
-                // After a compaction, cached responses may be of compacted revisions. The other methods show
-                // that authentication may have been enabled, after which clients without credentials must get
-                // no cached response.
+                // After `Compact`, cached responses may be of compacted revisions. A call of one of the four
+                // authentication methods suggests that authentication has been enabled, and clients without
+                // credentials must then get no cached response.
                 ranges.clear_cache();
                 response
             }
@@ -259,9 +260,9 @@ impl Services {
         }
     }
 
-    /// Completes when the proxy stops, with the error for calls that could wait forever, such as watches and
-    /// locks. Clients treat that error like a lost connection.
-    fn stop(&self) -> impl Future<Output = Status> + use<> {
+    /// Waits until the proxy stops. Returns the error that ends the calls which could otherwise wait forever,
+    /// such as watches and locks. Clients treat that error like a lost connection.
+    fn stopped(&self) -> impl Future<Output = Status> + use<> {
         let mut stopped = self.0.stopped.clone();
         async move {
             // An error means that the sender was dropped, which is a stop too.
@@ -277,12 +278,12 @@ impl Services {
         tokio::select! {
             biased;
             response = response => response,
-            error = self.stop() => Err(error),
+            error = self.stopped() => Err(error),
         }
     }
 
     fn stream_until_stop(&self, responses: MessageStream) -> MessageStream {
-        let mut responses = responses.take_until(Box::pin(self.stop()));
+        let mut responses = responses.take_until(Box::pin(self.stopped()));
         stream::poll_fn(move |context| {
             responses.poll_next_unpin(context).map(|next| next.or_else(|| responses.take_result().map(Err)))
         })

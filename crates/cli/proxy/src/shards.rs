@@ -23,9 +23,9 @@ pub(crate) fn client() -> Option<Client> {
     CLIENT.with(|client| client.get().cloned())
 }
 
-/// Runs `work` on the calling thread, which becomes the first of `threads`. Meanwhile it starts up to
-/// `most - 1` others as they are needed, and each calls `connect`. They have exited when this returns, and
-/// the caller must shut down its own runtime next.
+/// Runs `work` on the calling thread, which becomes the first of `threads`. Beside that work, it starts up to
+/// `most - 1` other threads as they are needed, and each calls `connect` to get its own client. These threads
+/// have exited when this function returns. The caller must shut down its own runtime next.
 pub(crate) async fn beside(
     threads: Arc<Threads>,
     most: usize,

@@ -51,8 +51,8 @@ impl Upstream {
             )));
         }
         let response = self.nearest().forward(method, metadata, request).await?.into_inner();
-        // The proxy tracks the newest revision that it has returned, so that its cache and watches never go
-        // back behind it.
+        // `seen` tracks the newest revision that the proxy has returned, so that its cache and its watches
+        // never present an older revision as the current one.
         self.seen.note(&header_of(&response));
         Ok(response)
     }
@@ -118,7 +118,7 @@ fn with_client_errors(responses: Streaming<Bytes>) -> MessageStream {
     responses.map_err(convert).boxed()
 }
 
-/// The metadata with a client's credentials.
+/// The names of the metadata entries that carry a client's credentials.
 pub(crate) const CREDENTIALS: [&str; 2] = ["token", "authorization"];
 
 /// True if a call has credentials.

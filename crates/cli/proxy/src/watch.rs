@@ -3,9 +3,9 @@
 //! **Problem.** Ten thousand clients that watch the same keys cost a cluster ten thousand copies of every
 //! event.
 //!
-//! **Idea.** Watchers are equal if they have the same keys, filters and credentials, and agree on previous
-//! values ([`Kind`](kind::Kind)). A [`Feed`](feed::Feed) keeps the latest events of a kind, encoded once, and
-//! each watcher reads them at its own pace, from its own revision on.
+//! **Idea.** Watchers are equal if they have the same keys, filters and credentials, and the same `prev_kv`
+//! flag. Equal watchers are of one [`Kind`](kind::Kind). A [`Feed`](feed::Feed) keeps the latest events of a
+//! kind, encoded once, and each watcher reads them at its own pace, from its own revision on.
 //!
 //! ```text
 //!   cluster ──▶ feed: 41 42 45 47      position 47: all events up to there have arrived
@@ -14,15 +14,17 @@
 //! ```
 //!
 //! If a watcher starts in the past, or its client has not read for long, it may need a revision that the feed
-//! does not have. Then it gets a feed of its own from that revision on, and moves to the common one as soon
-//! as that feed has the watcher's next revision. So memory is bounded, watchers do not wait for each other,
-//! and each gets every event once, since its position is a revision.
+//! does not have. Then it gets a feed of its own from that revision on, and moves to the shared feed as soon
+//! as the shared feed has the watcher's next revision. So memory is bounded, and watchers do not wait for
+//! each other. A watcher's position is a revision, which means the same in every feed, so the watcher gets
+//! every event exactly once.
 //!
 //! A watcher without a start revision starts after the newest revision in any response of this proxy, once
 //! the cluster has confirmed that its client may read the keys. The client gets the `created` response only
-//! when the cluster has created the watch of its feed. If the cluster refuses that watch later, the streams
-//! of its readers are closed, so no watcher stays silent. A lost permission cancels only the watchers of that
-//! feed, as at a member.
+//! when the cluster has created the watch of its feed. If the cluster later refuses a feed's watch, the proxy
+//! closes the client streams of all watchers of that feed, so that none waits for events that never come. If
+//! the reason is a lost permission, only the feed's watchers are canceled and their streams stay open, as at
+//! a member.
 //!
 //! | module | contents |
 //! |---|---|

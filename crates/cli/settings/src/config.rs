@@ -51,7 +51,8 @@ pub use yaml::value::{ValueError, spelled};
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Config {
-    /// The settings of the member itself. `serve.rs` completes them.
+    /// The settings of the member itself. The binary (`serve.rs` in the crate `cairn`) completes them at the
+    /// start.
     pub member: server::Config,
     /// The settings of the member's client ports.
     pub ports: web::Settings,
@@ -78,7 +79,8 @@ pub struct Config {
     #[serde(skip)]
     pub security: Security,
 
-    /// `name=url,name=url`, parsed by [`Config::initial_members`]: a member with data ignores it.
+    /// `name=url,name=url`. It stays text until [`Config::initial_members`] parses it, because a member with
+    /// data ignores it.
     pub initial_cluster: String,
     /// Where to find the members if `initial_cluster` does not name them.
     #[serde(skip)]
@@ -86,10 +88,12 @@ pub struct Config {
     /// `--join`, which is an alternative to `initial_cluster` and `discovery`.
     #[serde(skip)]
     pub join: Join,
-    /// Whether `--auto-promote` is given. If not, it is turned on for a promoted replica.
+    /// Whether `--auto-promote` is given, with either value. Without the flag, automatic promotion is turned
+    /// on for a promoted replica.
     #[serde(skip)]
     pub is_auto_promote_given: bool,
-    /// Whether `--auto-replace` is given. If not, it is turned on for a promoted replica.
+    /// Whether `--auto-replace` is given, with either value. Without the flag, automatic replacement is
+    /// turned on for a promoted replica.
     #[serde(skip)]
     pub is_auto_replace_given: bool,
     /// The data directory has no member yet, neither Cairn's nor etcd's.
@@ -184,8 +188,8 @@ impl Config {
         let replica_of = replica::sources(given)?;
         let is_auto_promote_given = given.has("auto-promote");
         let is_auto_replace_given = given.has("auto-replace");
-        // With `--join`, a missing client URL is derived from this machine's address. The effective values
-        // then have the flag.
+        // With `--join`, `effective_values` may derive a missing `--advertise-client-urls` from this
+        // machine's address. It has done so if the flag is absent here, but present in its result.
         let may_detect_client_host = join.is_on() && !given.has("advertise-client-urls");
         let given = effective::effective_values(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
@@ -199,11 +203,13 @@ impl Config {
                 initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
                 compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
                 leader_placement: gates::is_on(&gates, "LeaderPlacement"),
+                // Lets followers count themselves towards the quorum of a read or a commit.
                 quorum_shortcuts: gates::is_on(&gates, "QuorumShortcuts"),
                 join: url::strings(&join.addresses),
                 is_client_host_detected: may_detect_client_host && given.has("advertise-client-urls"),
                 ..config.member.duties
             },
+            // Sends extra progress notifications for a short time after a client's progress request.
             progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
             not_serving_on_defrag: gates::is_on(&gates, "StopGRPCServiceOnDefrag"),
             features: gates::list(&gates),

@@ -5,12 +5,13 @@
 //!
 //! Most flags are [`Status::Active`]. Flags for parts of etcd that Cairn does not have are
 //! [`Status::Accepted`], so that scripts written for etcd also start Cairn. A few are [`Status::Gone`]:
-//! etcd's help still lists them, but etcd rejects them, and so does Cairn. A flag is never accepted if
-//! ignoring it would break a guarantee that it promises.
+//! etcd's help still lists them, but etcd rejects them, and so does Cairn. A flag never gets the status
+//! `Accepted` if ignoring the flag would break a guarantee that users expect from it.
 //!
-//! **A new flag** is a row in the table, and a field of its name where it is used: in `server::Config`,
-//! `web::Settings`, or `Config` here (`read.rs`). Its variable, its key in the configuration file, `--help`,
-//! the man page and shell completion follow from the row.
+//! **To add a flag**, add a row to the table, and a field of the same name to the struct that uses the flag:
+//! `server::Config`, `web::Settings`, or this crate's `Config`. `read.rs` fills that field. The flag's
+//! environment variable, its key in the configuration file, `--help`, the man page and shell completion
+//! follow from the row.
 
 pub mod nearest;
 pub(crate) mod number;
@@ -276,8 +277,8 @@ impl Given {
     }
 }
 
-/// Typed access by name. An unknown flag or a wrong type is a bug in this crate and panics. Every
-/// configuration reads all flags, so any test finds it.
+/// Typed access by name. An unknown flag or a wrong type is a bug in this crate and panics. Loading a
+/// configuration reads all flags, so any test that loads one finds such a bug.
 impl Given {
     /// The flag or the setting of the configuration file with this name.
     pub fn flag(name: &str) -> &'static Flag {
@@ -301,7 +302,7 @@ impl Given {
         }
     }
 
-    /// The value of a flag for text, or for one of several words.
+    /// The value of a flag of kind [`Kind::Text`], [`Kind::Choice`] or [`Kind::Gates`].
     pub fn text(&self, name: &str) -> String {
         match self.get(name) {
             Value::Text(value) => value,
@@ -325,7 +326,7 @@ impl Given {
     /// The value of a flag for a duration.
     ///
     /// # Errors
-    /// The duration is negative, which etcd accepts with odd results.
+    /// The duration is negative. etcd does not refuse such a value, but then behaves erratically.
     pub fn duration(&self, name: &'static str) -> Result<Duration, Invalid> {
         let Value::Nanos(nanos) = self.get(name) else { panic!("--{name} holds no duration") };
         let negative = || format!("--{name} must be >=0 (set to {})", go_compat::duration::show(nanos));

@@ -10,7 +10,8 @@
 //! for etcd, for a container image, or for an early release of Cairn. A start checks all of them, so that it
 //! never begins empty while its data are elsewhere. A place is *vacant* if it has no member, and its
 //! *presence* ranks the evidence that it has one. A member is *marked* if a first start has created it in the
-//! place that its settings name, so that other readings of the settings need not consider it.
+//! place that its settings name, so that a start which looks for its data in the other possible places need
+//! not consider this member.
 //!
 //! To *clean* a value is to remove the quotes, spaces and carriage returns that editors and tools leave
 //! around it. A *gate* is one of etcd's feature gates. `--join` lists all machines of a cluster, which then

@@ -38,8 +38,9 @@ pub struct Line {
     pub program: Program,
     /// The program's name or path, and then its arguments.
     pub words: Vec<String>,
-    /// Set if releases up to 0.5.0 mistook the first argument for this program's name and dropped it, as in
-    /// `cairn --data-dir=/var/lib/etcd`.
+    /// The program whose name releases up to 0.5.0 wrongly saw in the first argument, which they then
+    /// dropped. For example, they read `cairn --data-dir=/var/lib/etcd` as a call of `etcd`, because the
+    /// argument ends in `/etcd`.
     misread_as: Option<Program>,
 }
 
@@ -49,7 +50,8 @@ impl Line {
     /// another image. A flag or a directory never names a program.
     pub fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Line {
         let [called, named] = [0, 1].map(|at| words.get(at).and_then(|word| Program::named(word)));
-        // Only the server's programs are entry points of an image.
+        // `called` is the program of the first word, and `named` that of the second word. The second word
+        // counts only after `cairn` or `etcd`, since only these two are entry points of an image.
         let named = called.filter(Program::is_server).and(named);
         let is_argument = |word: &str| word.starts_with('-') || word.contains('/') && is_dir(Path::new(word));
         match named {
@@ -69,8 +71,8 @@ impl Line {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// The line as releases up to 0.5.0 read it, if that differs. It is used only to find a member that they
-    /// have created elsewhere.
+    /// The line as releases up to 0.5.0 read it, if that differs. It is used only to find a member that such
+    /// a release has created in another data directory, because it dropped the first argument.
     pub(crate) fn misread(&self) -> Option<Line> {
         Some(Line { program: self.misread_as?, words: self.arguments().to_vec(), misread_as: None })
     }

@@ -38,7 +38,7 @@ pub enum Format {
 }
 
 impl Default for Options {
-    /// etcd's settings until it has read its configuration.
+    /// The settings with which etcd logs before it has read its configuration.
     fn default() -> Options {
         Options { level: Level::Info, format: None, outputs: vec!["stderr".to_owned()], rotation: None }
     }
@@ -73,7 +73,7 @@ impl Options {
                 false => None,
             };
         if outputs.len() > 1 && outputs.iter().any(|output| output == JOURNAL) {
-            // etcd prints the list as Go does.
+            // etcd's message has the list in Go's format: quoted items, separated by spaces.
             let outputs = outputs.iter().map(|output| format!("{output:?}")).collect::<Vec<_>>().join(" ");
             return Err(Invalid::new(
                 ["log-outputs"],

@@ -6,11 +6,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-/// The bytes that are read ahead in one call. If they are partly cached, the kernel reads all missing pages
-/// at once, so this must be small.
+/// The size of each read of [`read_ahead`]. It must be small: if a part of the requested range is cached, the
+/// kernel reads all missing pages of that range at once.
 const READ_BYTES: usize = 64 << 10;
 
-/// Bytes that are skipped together if they are cached already.
+/// [`read_ahead`] divides the file into parts of this size, and skips each part that is cached already.
 const PART_BYTES: usize = 16 * READ_BYTES;
 
 /// Turns read-ahead off for the store's file until this is dropped. Reading only the rows skips the values
@@ -18,7 +18,8 @@ const PART_BYTES: usize = 16 * READ_BYTES;
 pub struct RandomReads(Option<File>);
 
 impl RandomReads {
-    /// `file` must share its handle with the one that is read; advice does not apply to other handles.
+    /// `file` must be a duplicate of the handle through which the store reads, because advice does not apply
+    /// to a handle that was opened separately. With `None`, nothing is advised.
     pub(crate) fn begin(file: Option<File>) -> RandomReads {
         file.iter().for_each(|file| advise(file, true));
         RandomReads(file)
@@ -31,7 +32,8 @@ impl Drop for RandomReads {
     }
 }
 
-/// Turns read-ahead off or on for a handle. Ignores errors, since advice is optional.
+/// Turns the kernel's read-ahead off for a handle if reads are `scattered`, and on otherwise. Ignores errors,
+/// since advice is optional.
 fn advise(file: &File, scattered: bool) {
     platform::advise(file, if scattered { platform::Advice::Random } else { platform::Advice::Normal });
 }
@@ -51,7 +53,8 @@ pub(crate) fn read_ahead(file: File) -> io::Result<()> {
         match disk.read(READ_BYTES, || file.read_at(&mut buffer, offset)) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
-            // The lost sector may hold no data. If it does, the read that needs it reports the damage.
+            // A sector that cannot be read is no error here, because it may be unused. If it holds data, the
+            // read that needs those data reports the damage.
             Err(error) if is_lost(&error) => return Ok(()),
             Err(error) => return Err(error),
         }

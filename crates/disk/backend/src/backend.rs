@@ -1,17 +1,19 @@
 //! [`Backend`], the handle to the store, with its locks and their order. The *young* generation is the one
 //! that receives new rows, and *rotating* freezes it and begins another. The *overlay* holds the table
-//! changes that are sealed and not yet flushed. *Repacking* moves long values out of mostly dead blocks.
+//! changes that are sealed and not yet flushed. *Repacking* moves long values out of blocks whose other
+//! values were mostly removed. An *installation* replaces the store by one that was received from another
+//! member.
 //!
 //! | lock | guards | held by |
 //! |---|---|---|
-//! | `copying` | | a defragmentation or an installation, from beginning to end |
+//! | `copying` | the right to replace the store's file | a defragmentation or an installation, from beginning to end |
 //! | `writer` | redb's write side, the count of live bytes | a flush; a step of repacking; a defragmentation at its beginning and end; an installation at its end |
 //! | `queue` | writes to the young generation, sealed batches | the applying thread per row; a flush, briefly |
 //! | `overlay` | table changes that are not flushed | the applying thread per seal; readers of tables |
 //! | `snapshot` | what readers see | readers to clone an `Arc`; writers to replace it |
 //!
 //! They must be locked in this order. The disk is not accessed under `queue` or `snapshot`, so the applying
-//! thread never waits for it.
+//! thread never waits for the disk.
 
 use crate::advice::RandomReads;
 use crate::buffer::{Generation, Item, Overlay, Queue};
@@ -51,11 +53,11 @@ pub(crate) struct Shared {
     pub(crate) path: Option<PathBuf>,
     /// Creates replacement media if the store is not a file, and so has no `path`.
     pub(crate) siblings: Option<Box<dyn crate::Siblings>>,
-    /// The file that was opened, until its rows have been read. If it were kept, the space of a replaced file
-    /// could not be freed.
+    /// A handle to the store's file, until [`Backend::expect_random_reads`] takes it. The handle must not
+    /// stay open, because the file system could then not free the file's space after the file is replaced.
     opened: Mutex<Option<File>>,
     pub(crate) copying: Mutex<()>,
-    /// Number of received states, for the names of their files.
+    /// Number of snapshots received from other members, which is used in the names of their files.
     pub(crate) received: AtomicUsize,
     /// Number of installations that wait for `copying`. A running copy stops for them.
     pub(crate) installs: AtomicUsize,
@@ -87,8 +89,8 @@ pub(crate) struct Shared {
     /// Whether the last process ended during a defragmentation.
     pub(crate) was_copying: bool,
     pub(crate) flush_signal: FlushSignal,
-    /// Views and exports hold it too. It is the last field in each, so it outlives the database: see
-    /// [`Closing`].
+    /// The store's first failure, if any. Views and exports share this value. It must be the last field here
+    /// and in those types, so that it is dropped after the database: see [`Closing`].
     pub(crate) health: Arc<Health>,
 }
 
@@ -98,12 +100,12 @@ pub(crate) struct Writer {
     pub(crate) inode: Option<(u64, u64)>,
     pub(crate) database: Arc<Database>,
     pub(crate) medium: Medium,
-    /// The part of the medium's written bytes that is already counted by cause.
+    /// The medium's count of written bytes at the last call of [`Writer::take_written`].
     pub(crate) counted: u64,
     pub(crate) live: Live,
-    /// How long values are stored and compressed in this file.
+    /// The way in which this file stores and compresses long values.
     pub(crate) packing: Packing,
-    /// Keys that flushes changed since the last round of a running copy.
+    /// While a defragmentation copies the store: the keys that flushes have changed since its last pass.
     pub(crate) touched: Option<Touched>,
     /// Replaced generations that a reader still uses. They are dropped here later, so that no reader has to
     /// free ten thousand rows.
@@ -123,7 +125,9 @@ pub(crate) struct Touched {
 #[derive(Default)]
 pub(crate) struct FlushSignal {
     is_requested: Mutex<bool>,
+    /// The flushing thread waits here for work.
     work: Condvar,
+    /// The applying thread waits here for room in the buffer.
     room: Condvar,
 }
 
@@ -221,7 +225,8 @@ impl Backend {
             let mut queue = self.shared.queue.lock();
             let memory = queue.seal(seal, &mut self.shared.overlay.lock());
             self.shared.buffered.fetch_add(memory, Ordering::Relaxed);
-            // With small generations most of a flush's memory can be freed when it ends.
+            // A generation is freed only when all its rows are flushed. So generations are limited to half a
+            // flush, which lets a flush free most of the rows that it writes.
             if queue.young_weight() >= self.shared.options.flush_rows / 2 {
                 self.shared.rotate(&mut queue);
             }
@@ -373,7 +378,7 @@ impl Backend {
         // The work is no longer in the queue. If it does not become durable, even because of a panic, later
         // flushes must fail.
         let unfinished = Unfinished(self);
-        let _hurry = shared.hurry_for_flushes();
+        let _limit_on_giving_way = shared.hurry_for_flushes();
         generations.reverse();
         // Planted: the index becomes durable before its effects.
         if planted::is("index-apart-from-rows")
@@ -531,7 +536,8 @@ impl Backend {
         self.shared.consistent.lock().clone()
     }
 
-    /// The index of the durable state, with the request that identifies its log.
+    /// The index of the durable state, and the ID of the last request up to that index. The ID shows which
+    /// log the state belongs to.
     ///
     /// # Errors
     /// If the disk fails.
@@ -564,7 +570,7 @@ impl Backend {
         self.shared.disk.by_cause()
     }
 
-    /// The maintenance of the store's file.
+    /// A handle for maintenance of the store's file, such as a defragmentation or a scrub.
     pub fn file(&self) -> StoreFile<'_> {
         StoreFile(self)
     }
@@ -618,7 +624,8 @@ impl Shared {
         self.snapshot.read().durable.clone()
     }
 
-    /// Publishes a new redb transaction, without the generations that it contains.
+    /// Publishes a new snapshot with the redb transaction `durable`, which has all batches up to `through`.
+    /// The snapshot omits the generations whose rows are all in those batches.
     pub(crate) fn publish(&self, writer: &mut Writer, durable: Durable, through: u64) {
         let mut snapshot = self.snapshot.write();
         let (covered, generations) =
@@ -706,7 +713,8 @@ impl Touched {
     }
 }
 
-/// Closes the store if it is dropped, which happens when a flush ends early.
+/// A guard that marks the store as failed when the guard is dropped. A flush that completes forgets the
+/// guard, so only an error or a panic drops it.
 struct Unfinished<'a>(&'a Backend);
 
 impl Drop for Unfinished<'_> {

@@ -23,8 +23,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-/// Maximum number of rows and entries per transaction.
-const CHUNK: usize = 16_384;
+/// The most rows and table entries in one chunk, which is written in one transaction.
+const MAX_CHUNK_PAIRS: usize = 16_384;
 
 /// The thread that commits chunks. Dropping this waits for it, so that nothing writes to an abandoned store.
 struct Committer(Option<(mpsc::SyncSender<Chunk>, Thread)>);
@@ -77,7 +77,7 @@ pub(crate) struct Filling {
     /// The numbers of the received compression dictionaries. The store drops a dictionary that no row uses,
     /// so each is held by an extra reference until all rows are written.
     held_dictionaries: Vec<u64>,
-    /// The last row.
+    /// The key of the last row that was added.
     newest: Option<RowKey>,
 }
 
@@ -134,9 +134,9 @@ impl Filling {
         Ok(())
     }
 
-    /// Writes the last chunk and makes the store durable. The body's position must be `at`, if that is given.
-    /// Only the last chunk stores the position `to`, so an incomplete store has none. Returns the live bytes
-    /// and the key of the last row.
+    /// Writes the last chunk and makes the store durable. `at`, if given, is the position that the body must
+    /// have. `to` is the position that the new store gets. Only the last chunk stores that position, so an
+    /// incomplete store has none. Returns the live bytes and the key of the last row.
     pub(crate) fn finish(
         &mut self,
         (database, medium): (&Database, &Medium),
@@ -223,8 +223,9 @@ struct Position {
 }
 
 impl Position {
-    /// Records an entry of the bucket `meta` if it describes the position or the storage version. Returns
-    /// false for any other entry, which the caller then stores.
+    /// Consumes an entry of the bucket `meta` that must not be copied into the store, and returns true. The
+    /// index and the term are recorded, while the Raft configuration and the storage version are dropped.
+    /// Returns false for any other entry, which the caller then stores.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
         let number = |name| match open::number(name, Some(value)) {
             Err(error) => Err(refused(error.to_string())),
@@ -240,7 +241,7 @@ impl Position {
     }
 
     /// Checks that the body is at the position `at`. Otherwise entries would be skipped or applied twice.
-    /// etcd before 3.5 stored no term.
+    /// A missing term is accepted, because etcd before 3.5 stored none.
     fn check(&self, at: &Consistent) -> Result<(), Error> {
         let index = self.index.unwrap_or(0);
         let term = self.term.unwrap_or(at.term);
@@ -263,7 +264,7 @@ struct Chunk {
 
 impl Chunk {
     fn is_full(&self, bytes: usize) -> bool {
-        self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= bytes
+        self.rows.len() + self.ops.len() >= MAX_CHUNK_PAIRS || self.bytes >= bytes
     }
 
     fn write(self, database: &Database, live: Live, packing: &mut Packing) -> Result<Live, Error> {

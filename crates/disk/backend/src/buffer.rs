@@ -1,9 +1,10 @@
 //! The write buffer: rows in generations, and a queue of batches.
 //!
-//! New rows go into the young generation, a skip list that readers search while it grows. It is frozen and a
-//! new one begins when a seal finds it large enough, or when a flush starts between two batches. A flush
-//! writes complete batches from the oldest generations and drops a generation as a whole once it is durable.
-//! Rows are never removed from a list, so a reader's snapshot (see `view`) does not change.
+//! New rows go into the *young* generation, the newest skip list, which readers search while it grows. The
+//! young generation is *frozen*, and a new one begins, when it is large enough at a seal, or when a flush
+//! starts between two batches. A flush writes complete batches from the oldest generations and drops a
+//! generation as a whole once it is durable. Rows are never removed from a list, so a reader's snapshot (see
+//! `view`) does not change.
 
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp};
 use crate::tombstones::Tombstones;
@@ -58,7 +59,7 @@ pub(crate) struct Generation {
     frozen_at: AtomicU64,
 }
 
-/// The main revision in a key.
+/// The main revision in a row's key: the revision that clients see, without the sub revision.
 pub(crate) fn main_of(key: &RowKey) -> u64 {
     let mut main = [0; 8];
     main.copy_from_slice(&key[..8]);
@@ -195,7 +196,7 @@ pub(crate) struct Queue {
     open_disk: u64,
     after_open_batch: Vec<Item>,
     items: VecDeque<Item>,
-    // The last batch that a flush took, and the number of table changes taken.
+    // The last batch that a flush has taken, and the number of table changes that all flushes have taken.
     flushed: Batch,
     taken_ops: u64,
     /// Whether a flush has taken items and not yet finished.
@@ -256,7 +257,7 @@ impl Queue {
         (memory, disk)
     }
 
-    /// Ends the open batch. Returns its bytes in memory without the rows.
+    /// Ends the open batch. Returns the memory of its table changes, in bytes.
     pub(crate) fn seal(&mut self, seal: Seal, overlay: &mut Overlay) -> usize {
         assert!(
             seal.index >= self.last_index,
@@ -309,7 +310,7 @@ impl Queue {
         self.items.is_empty()
     }
 
-    /// The last configuration in the queue, if there is one.
+    /// The last Raft configuration in the queue, if there is one.
     pub(crate) fn newest_conf_state(&self) -> Option<Bytes> {
         self.items.iter().rev().find_map(|item| match item {
             Item::Sealed { seal, .. } => seal.conf_state.clone(),
@@ -332,8 +333,8 @@ impl Queue {
         self.in_flight = false;
     }
 
-    /// Clears the buffer for another state at `durable_index`. The counters continue, since callers may wait
-    /// for them.
+    /// Clears the buffer when the store is replaced by a state at `durable_index`. The counters are not
+    /// reset, since callers may be waiting for them to reach a certain value.
     pub(crate) fn reset(&mut self, young: Arc<Generation>, durable_index: u64, overlay: &mut Overlay) {
         overlay.clear();
         *self = Queue {
@@ -362,8 +363,8 @@ impl Queue {
         Some(frozen)
     }
 
-    /// Takes items, oldest first, up to `limit` rows, table changes and removals, but at least one. A long
-    /// list of removals is split.
+    /// Takes the oldest items, until their rows, table changes and removals add up to `limit`. The first item
+    /// is taken even if it exceeds the limit, except that a long list of removals is split.
     pub(crate) fn take(&mut self, limit: usize) -> Work {
         let mut work = Work { after: self.flushed, through: self.flushed, ..Work::default() };
         let mut budget = limit.max(1);
@@ -431,7 +432,8 @@ fn ops_memory(ops: &[TableOp]) -> usize {
 #[derive(Default)]
 pub(crate) struct Overlay {
     tables: [BTreeMap<Bytes, (u64, Option<Bytes>)>; Table::ALL.len()],
-    // The number of changes so far, in the order of the queue.
+    // The sequence number of the last change. Changes are numbered in the order of the queue, and `tables`
+    // stores each change with its number.
     stamp: u64,
 }
 

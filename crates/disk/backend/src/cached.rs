@@ -6,7 +6,8 @@
 //!
 //! redb closes a database after any error of its medium. So the medium reports a miss by unwinding the stack,
 //! up to the view. redb holds only a shared lock at that point, and has changed nothing. The unwinding begins
-//! and ends in this file: other code sees a [`Miss`]. A program that cannot unwind waits for the disk.
+//! and ends in this file: other code sees a [`Miss`]. In a build with `panic = "abort"`, reads always wait
+//! for the disk.
 
 use std::cell::Cell;
 use std::io;
@@ -30,11 +31,11 @@ pub enum Caches {
 pub struct Miss;
 
 thread_local! {
-    /// Set within `without_waiting`.
-    static WANTED: Cell<Option<Caches>> = const { Cell::new(None) };
-    /// A copy of `WANTED` that is set only within [`catch`], so that no miss unwinds where nothing would
-    /// catch it.
-    static ALLOWED: Cell<Option<Caches>> = const { Cell::new(None) };
+    /// The caches to which [`without_waiting`] has restricted reads. `None` outside that function.
+    static REQUESTED_CACHES: Cell<Option<Caches>> = const { Cell::new(None) };
+    /// The restriction that reads obey. It is a copy of `REQUESTED_CACHES` that is set only within [`catch`],
+    /// so that no miss unwinds where nothing would catch it.
+    static ENFORCED_CACHES: Cell<Option<Caches>> = const { Cell::new(None) };
     /// Set by each miss, for [`if_cached`].
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
@@ -53,29 +54,30 @@ impl Drop for Restore {
 
 /// Runs `work`, in which reads of views fail unless these caches have their pages.
 pub fn without_waiting<T>(caches: Caches, work: impl FnOnce() -> T) -> T {
-    let _restore = Restore(&WANTED, WANTED.replace(cfg!(panic = "unwind").then_some(caches)));
+    let _restore =
+        Restore(&REQUESTED_CACHES, REQUESTED_CACHES.replace(cfg!(panic = "unwind").then_some(caches)));
     work()
 }
 
 /// Runs `read` within [`without_waiting`], and returns its result.
 ///
 /// # Errors
-/// If one of its reads would have waited, even if `read` has ignored that.
+/// Any read of a view within `read` needed the disk, even if `read` has ignored the resulting error.
 pub fn if_cached<T>(caches: Caches, read: impl FnOnce() -> T) -> Result<T, Miss> {
     HAS_MISSED.set(false);
     let result = without_waiting(caches, read);
     if HAS_MISSED.get() { Err(Miss) } else { Ok(result) }
 }
 
-/// Whether the read that calls a medium may wait. If not, a [custom](crate::Storage::Custom) medium reports a
-/// miss as [`io::ErrorKind::WouldBlock`].
+/// Whether the current read of this thread may wait for the disk. If not, a [custom](crate::Storage::Custom)
+/// medium must report a miss as [`io::ErrorKind::WouldBlock`].
 pub fn may_wait() -> bool {
-    ALLOWED.get().is_none()
+    ENFORCED_CACHES.get().is_none()
 }
 
 /// Runs a read of a view, and catches its miss.
 pub(crate) fn catch<T>(read: impl FnOnce() -> T) -> Result<T, Miss> {
-    let _restore = Restore(&ALLOWED, ALLOWED.replace(WANTED.get()));
+    let _restore = Restore(&ENFORCED_CACHES, ENFORCED_CACHES.replace(REQUESTED_CACHES.get()));
     catch_unwind(AssertUnwindSafe(read)).map_err(|cause| {
         if !cause.is::<Unwinding>() {
             resume_unwind(cause);
@@ -94,7 +96,7 @@ pub(crate) fn read(
     medium: impl FnOnce(&mut [u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let would_block = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
-    let cached = match (ALLOWED.get(), file) {
+    let cached = match (ENFORCED_CACHES.get(), file) {
         (None, _) => return medium(out),
         (Some(Caches::Own), _) => None,
         (Some(Caches::All), Some(file)) => file.read(offset, out).then_some(Ok(())),

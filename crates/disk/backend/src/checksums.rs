@@ -18,10 +18,11 @@ pub(crate) struct Checksums(RwLock<KnownPages>);
 #[derive(Default)]
 /// What is known about the pages of the file.
 struct KnownPages {
-    /// The expected checksums, by position in the file in steps of [`PAGE`].
+    /// The expected checksums. The index of a page is its offset in the file, divided by the page size
+    /// [`PAGE`].
     pages: Vec<Expected>,
     /// The distinct page layouts (the widths of keys and values) of all tables. `Expected::Linked` refers to
-    /// one by its index.
+    /// a layout by its index in this list.
     layouts: Vec<Layout>,
     catalog: Option<Link>,
 }
@@ -48,7 +49,8 @@ impl Checksums {
         self.0.read().catalog
     }
 
-    /// Records the checksums of whole pages that are written, or the catalog if this is the header.
+    /// Records the checksums of whole pages that are written. For a write of the file's header, records the
+    /// header's link to the catalog instead.
     pub(crate) fn record_write(&self, offset: u64, bytes: &[u8]) {
         if offset == 0 && bytes.len() <= PAGE {
             self.0.write().catalog =

@@ -10,10 +10,11 @@ use crate::tables::{Field, RowKey, Stored, decode_row};
 use std::collections::BTreeMap;
 use zstd::zstd_safe::DDict;
 
-/// The bucket of the dictionaries, under their numbers (u64). Its name sorts before that of the rows.
+/// The snapshot's bucket of zstd dictionaries, in which each key is a dictionary's number (u64). The bucket's
+/// name sorts before `key`, the bucket of the rows.
 pub(crate) const DICTIONARY_BUCKET: &[u8] = b"dictionaries";
 
-/// The byte after the revision of a compressed row.
+/// In a snapshot, the key of a compressed row is its revision followed by this byte.
 pub(crate) const COMPRESSED_MARK: u8 = b'z';
 
 /// A received row whose value has the right checksum.
@@ -21,6 +22,8 @@ pub(crate) struct CompressedRow {
     pub(crate) frame: Vec<u8>,
     /// The encoded row. Like `field`, it still has the position of the frame in the sender's store.
     pub(crate) encoded: Vec<u8>,
+    /// Describes the record's value field, which is stored apart from the row: its span, its uncompressed
+    /// length and its dictionary.
     pub(crate) field: Field,
     pub(crate) record_len: usize,
 }
@@ -38,7 +41,8 @@ impl Verifier {
         let invalid = || Error::Body("a compression dictionary is invalid".to_owned());
         let number = key.try_into().map(u64::from_be_bytes).map_err(|_| invalid())?;
         let has_room = (self.dictionaries.len() as u64) < MAX_DICTIONARIES;
-        // New dictionaries get the following numbers, so a number must be far from overflowing.
+        // Dictionaries that this store creates later are numbered upwards from the received ones, so a
+        // received number must be far below `u64::MAX`.
         if !has_room || !(NO_DICTIONARY + 1..u64::MAX / 2).contains(&number) {
             return Err(invalid());
         }

@@ -1,9 +1,9 @@
 //! Compresses long values one by one with zstd, and trains the dictionaries for that.
 //!
 //! Most of what a Kubernetes object repeats is in other objects, so the gain comes from the dictionary. The
-//! compressor samples what it is given. Whenever it has [`Options::sample_bytes`], it trains a dictionary,
-//! and stores it if it is clearly better on samples that it was not trained on. Samples are then taken more
-//! rarely.
+//! compressor samples what it is given. Whenever the samples reach [`Options::sample_bytes`], it trains a
+//! dictionary on most of them. The new dictionary is stored if it compresses the remaining samples clearly
+//! better than the previous dictionary does. After each training, samples are taken more rarely.
 //!
 //! Samples and dictionaries contain user data. So a compressor belongs to one file, and a defragmentation's
 //! copy begins with a new one, which sees live rows only.
@@ -27,7 +27,8 @@ const MIN_SAMPLES: usize = 64;
 /// pages.
 const PAGE_OVERHEAD: usize = 16;
 
-/// At least one of this many values is sampled.
+/// The upper limit of `Compressor::stride`: sampling never becomes rarer than one value in this many, on
+/// average.
 const MAX_STRIDE: u32 = 256;
 
 /// The compression of one file.
@@ -35,8 +36,8 @@ pub(crate) struct Compressor {
     context: CCtx<'static>,
     /// The last compressed value.
     frame: Vec<u8>,
-    /// The newest dictionary, once it has been read. It is certain to be in the store, since no commit
-    /// follows a failed one.
+    /// The newest dictionary, once it has been read or trained. No committed row can refer to it without it
+    /// being in the store: if the commit that adds the dictionary fails, all later commits fail too.
     newest: Option<Dictionary>,
     samples: Vec<Vec<u8>>,
     sampled_bytes: usize,
@@ -125,7 +126,8 @@ impl Compressor {
         // Seven eighths of the samples train the dictionary, and the others test it.
         let (training, trial) = samples.split_at(samples.len() / 8 * 7);
         let size = (self.wanted_bytes / SAMPLES_PER_BYTE).saturating_sub(PAGE_OVERHEAD);
-        // zstd refuses samples of which it can make no dictionary.
+        // Training fails if the samples are unsuitable for a dictionary. The previous dictionary then stays
+        // in use.
         let Ok(bytes) = zstd::dict::from_samples(training, size) else { return Ok(None) };
         let Some(prepared) = CDict::try_create(&bytes, LEVEL) else { return Ok(None) };
         let candidate = Dictionary { number: newest.number + 1, prepared: Some(prepared) };

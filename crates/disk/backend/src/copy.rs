@@ -1,11 +1,11 @@
 //! Defragmentation: frees space by copying the live data to a new file, which then replaces the old one.
 //!
 //! redb truncates only free space at the end of its file, and compacts in place only without readers. So the
-//! store is copied in chunks while flushes continue, each from the newest commit, so that the old file can
-//! reuse its pages. The keys that flushes change meanwhile are
-//! recorded and copied again, in rounds that get shorter. Flushes wait only for the last round, the rename
-//! and the switch. Readers continue in the old file. If anything fails before the rename, only the copy is
-//! lost.
+//! store is copied in chunks while flushes continue. Each chunk is read from the newest commit, because a
+//! long read of one commit would keep the old file from reusing freed pages. The keys that flushes change
+//! meanwhile are recorded and copied again, in rounds that get shorter. Flushes wait only for the last round,
+//! the rename and the switch. Readers continue in the old file. If anything fails before the rename, only the
+//! copy is lost.
 //!
 //! The same copy converts a store of the previous format, and is then compared with the original.
 //!
@@ -37,20 +37,20 @@ use std::time::Duration;
 
 /// Maximum number of rows or entries per transaction of a copy.
 const CHUNK: usize = 16_384;
-/// Flushes may wait while this many changed keys are copied.
+/// After a round with at most this many changed keys, the last round follows, during which flushes wait.
 const FINAL_ROUND_KEYS: usize = 2_048;
 /// Maximum number of rounds before flushes have to wait for the last one.
 const ROUNDS: usize = 16;
 
-/// Minimum free space that justifies a copy.
+/// [`StoreFile::is_sparse`] tolerates this much free space, in addition to half of what the live data needs.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
 /// redb compacts a copy only if it has at most this many live bytes. Compacting reads all pages several
 /// times, which costs as much as the copy. It frees only a few pages, since the unused end of a file occupies
 /// no blocks anyway.
-const MAX_TRUNCATED: u64 = 8 << 20;
+const MAX_BYTES_TO_COMPACT: u64 = 8 << 20;
 
-/// Free space up to this size is ignored.
+/// [`StoreFile::has_free_space`] ignores this much free space, in addition to 2% of the file.
 const MIN_GAIN: u64 = 1 << 20;
 
 /// Minimum live bytes for a meaningful density; smaller stores consist mostly of redb's own pages.
@@ -71,7 +71,7 @@ pub struct StoreFile<'a>(pub(crate) &'a Backend);
 
 impl StoreFile<'_> {
     /// Rewrites the store without free space. Reads and writes continue; flushes wait for a moment at the
-    /// end. Does nothing if the store is on a custom disk.
+    /// end. Does nothing if the store's medium is not a file.
     ///
     /// # Errors
     /// [`Error::Busy`] if another defragmentation is running or a received snapshot is being installed.
@@ -94,10 +94,11 @@ impl StoreFile<'_> {
             && self.0.shared.health.guard(|| open::has_old_format_rows(durable.transaction()))?)
     }
 
-    /// As [`defragment`](StoreFile::defragment). Both convert a store of the previous format, and then
-    /// compare the hashes of copy and original before the rename. `progress` receives the number of copied
-    /// rows and of all rows. After a crash the original still exists, and the next call starts again. The
-    /// copy is given up when only `reserve` bytes of the disk are free.
+    /// As [`defragment`](StoreFile::defragment), but reports its progress. Both methods convert a store of
+    /// the previous format, and in that case compare the hashes of copy and original before the rename.
+    /// `progress` receives the number of copied rows and of all rows. After a crash the original still
+    /// exists, and the next call starts again. The copy is given up when only `reserve` bytes of the disk are
+    /// free.
     ///
     /// # Errors
     /// As [`defragment`](StoreFile::defragment), and [`Error::Corrupt`] if the hashes differ; the original
@@ -112,7 +113,7 @@ impl StoreFile<'_> {
 
     fn rewrite(&self, reserve: Option<u64>, progress: Option<Progress<'_>>) -> Result<(), Error> {
         let Some(path) = self.0.shared.path.clone() else { return Ok(()) };
-        let _one = self.0.shared.copying.try_lock().ok_or(Error::Busy)?;
+        let _only_copy = self.0.shared.copying.try_lock().ok_or(Error::Busy)?;
         self.0.shared.health.check()?;
         let temporary = open::sibling(&path, COPYING);
         let done = self.copy_and_switch(&path, &temporary, reserve, progress);
@@ -124,7 +125,8 @@ impl StoreFile<'_> {
         done
     }
 
-    /// Whether the free space exceeds half of what the live data needs, which is more than repacking leaves.
+    /// Whether the free space in the file exceeds half of what the live data needs. Repacking, which moves
+    /// the remaining long values together after a compaction, leaves less free space than that.
     pub fn is_sparse(&self) -> bool {
         let needed = self.needed_bytes();
         self.0.shared.path.is_some() && self.disk_bytes().saturating_sub(needed) > needed / 2 + MIN_FREE_BYTES
@@ -217,7 +219,7 @@ impl StoreFile<'_> {
     }
 
     /// Reads the store's file into the page cache, sequentially, before it is read in key order. This delays
-    /// the log's syncs less than random reads. Does nothing for a file that may not fit.
+    /// the log's syncs less than random reads. Does nothing for a file that may not fit into the page cache.
     ///
     /// # Errors
     /// If the disk fails.
@@ -271,11 +273,12 @@ impl StoreFile<'_> {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.0.shared.defragment_blocked.store(nanos, Ordering::Relaxed);
         let old = old?;
-        let is_closed = writer.closed.is_empty();
+        // `writer.closed` holds the replaced databases that readers still use.
+        let has_no_readers = writer.closed.is_empty();
         drop(writer);
         // If no reader uses the old file, its space is freed here in small steps. Otherwise it is freed all
         // at once, when a later flush closes the file.
-        if let Some(old) = old.ok().filter(|_| is_closed) {
+        if let Some(old) = old.ok().filter(|_| has_no_readers) {
             // If this fails, the space is freed when the file is closed.
             let _ = pace::free_space(&old);
         }
@@ -293,7 +296,8 @@ impl StoreFile<'_> {
     ) -> Result<std::io::Result<File>, Error> {
         self.0.shared.health.check()?;
         let touched = writer.touched.take().unwrap_or_default();
-        let _hurry = self.0.shared.hurry_for_flushes();
+        // This thread blocks flushes now, so the guard limits how long it still gives way to clients.
+        let _limited_rests = self.0.shared.hurry_for_flushes();
         copy.copy_again(&touched)?;
         copy.finish()?;
         let old = File::options().write(true).open(path);
@@ -337,7 +341,7 @@ impl StoreFile<'_> {
         writer.medium = medium;
         let old = std::mem::replace(&mut writer.database, database);
         writer.closed.push(old);
-        // No batch was flushed (0), so all generations stay.
+        // The argument 0 means that no batch was flushed, so all generations stay.
         self.0.shared.publish(writer, durable, 0);
         Ok(())
     }
@@ -416,7 +420,7 @@ impl<'a> Copy<'a> {
 
     /// Truncates the copy, whose file was doubled as it grew, makes it durable, and measures its density.
     fn compact(&mut self, path: &Path) -> Result<(), Error> {
-        if self.live.stored() <= MAX_TRUNCATED {
+        if self.live.stored() <= MAX_BYTES_TO_COMPACT {
             let database = Arc::get_mut(&mut self.database);
             let database = database.ok_or_else(|| {
                 Error::Storage("cannot shrink the defragmented copy while it is being read".into())
@@ -527,11 +531,12 @@ fn for_each_chunk(
     }
 }
 
-/// Reads the first rows of a range, until they have `room` bytes.
+/// Reads the first rows of a range, until their records have `max_bytes` in total, or there are [`CHUNK`]
+/// rows.
 fn read_chunk(
     source: &Durable,
     range: (Bound<&RowKey>, Bound<&RowKey>),
-    room: usize,
+    max_bytes: usize,
 ) -> Result<Chunk, Error> {
     let mut chunk = Vec::new();
     let mut reader = source.reader();
@@ -541,7 +546,7 @@ fn read_chunk(
         let row = reader.row(key.value(), value.value())?;
         bytes += row.record.len();
         chunk.push((*key.value(), row));
-        if bytes >= room {
+        if bytes >= max_bytes {
             break;
         }
     }
@@ -559,7 +564,7 @@ impl Touched {
     }
 }
 
-/// File bytes per live byte after the last copy, initially 1.
+/// The initial value of a store's density, until a copy measures it: the bits of the `f64` 1.
 pub(crate) fn unknown_density() -> AtomicU64 {
     AtomicU64::new(1f64.to_bits())
 }

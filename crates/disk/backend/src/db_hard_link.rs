@@ -1,9 +1,10 @@
 //! Moves the hard link `snap/db` along when a store's file is replaced. That link gives the store's file the
 //! path of etcd's database, where etcd's tools look for it. The crate `datadir` creates it.
 //!
-//! The link always exists, and never keeps a replaced file alive, because it moves to the new file first.
-//! After a crash between the two renames, it points to the finished new file, and the next start links the
-//! store again.
+//! A replacement takes two renames: the first points the link to the finished new file, and the second gives
+//! that file the store's name. So the link is never missing, and never keeps a replaced file alive. After a
+//! crash between the two renames, the link points to the new file, and the next start points it to the
+//! store's file again.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

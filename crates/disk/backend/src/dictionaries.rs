@@ -1,8 +1,9 @@
 //! The stored zstd dictionaries, and decompression with them.
 //!
-//! A dictionary never changes. It is in the same database as the rows that name it, so every commit is
-//! complete, and its pages have checksums like all others. It is removed with its last row, unless it is the
-//! newest one. A store that was never compressed has neither of these tables.
+//! A dictionary never changes. It is in the same database as the rows that use it, so every commit contains
+//! the dictionaries of its rows, and their pages have checksums like all others. A dictionary is removed with
+//! its last row, unless it is the newest dictionary. A store that was never compressed has neither of the
+//! tables `DICTIONARIES` and `USES`.
 
 use crate::error::{Error, failed};
 use crate::tables::{COMPRESSED_FORMAT, FORMAT, OWN};
@@ -74,7 +75,7 @@ thread_local! {
     static CONTEXT: RefCell<DCtx<'static>> = RefCell::default();
 }
 
-/// Returns false unless `frame` fills `value` exactly.
+/// Decompresses the zstd `frame` into `value`. Returns false if that fails, or does not fill `value` exactly.
 pub(crate) fn decompress(dictionary: Option<&DDict<'_>>, frame: &[u8], value: &mut [u8]) -> bool {
     // Counts the work, and rests if this thread gives way to clients.
     crate::pace::worked(value.len());

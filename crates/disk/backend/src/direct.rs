@@ -2,8 +2,8 @@
 //!
 //! redb reads each block of values (`values.rs`) with a separate call, checks its page, and evicts another
 //! page for it. This module instead finds the blocks through the branch pages of the table `values`, and
-//! reads neighbouring blocks together. The read transaction of the same commit keeps all these pages from
-//! being reused.
+//! reads neighbouring blocks together. The caller holds a read transaction of the commit that is being read,
+//! which keeps redb from reusing these pages.
 //!
 //! The bytes are not verified here: the caller compares the value with the checksum in its row. If that
 //! comparison or the direct read fails, the caller reads the value through redb, which reports the damage.
@@ -17,8 +17,9 @@ use redb::TableHandle as _;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-/// The most bytes that are read beyond a value, and the most blocks of one read.
+/// The most bytes that are read ahead, beyond the end of a value.
 const MAX_AHEAD: u64 = 48 << 10;
+/// The most blocks in one read.
 const MAX_BLOCKS: u64 = 16;
 
 /// A cache of the branch pages of the table `values` in one file. Each page locates about a megabyte of
@@ -84,7 +85,9 @@ impl Blocks {
             (link, count) = self.with_page(link, |page| {
                 let mut children = page.children_from(&block.to_le_bytes());
                 let (first, _) = children.next()?;
-                // Count the next children that hold the next blocks and are also next in the file.
+                // Count the children after `first` that hold the following blocks, and whose pages follow it
+                // directly in the file. `bound` is the upper bound of a child's keys, which are block
+                // numbers. The last child has none.
                 let following = (1..most).zip(children).take_while(|(step, (next, bound))| {
                     (next.offset, next.len()) == (first.offset + step * BLOCK_PAGE as u64, BLOCK_PAGE)
                         && bound.is_none_or(|bound| bound == (block + step).to_le_bytes())
@@ -102,15 +105,15 @@ fn paged_position(position: u64) -> u64 {
     position + (position / BLOCK as u64 + 1) * (BLOCK_PAGE - BLOCK) as u64
 }
 
-/// Reads spans, and reads ahead while each follows the last one.
+/// Reads spans, and reads ahead as long as each span follows the previous one in the stream.
 #[derive(Default)]
 pub(crate) struct DirectReader {
     buffer: Vec<u8>,
-    /// The [`paged_position`] positions that the buffer has.
+    /// The range that the buffer holds, in the positions that [`paged_position`] returns.
     buffered: std::ops::Range<u64>,
     /// The part of the stream that was read sequentially. The read-ahead grows with its length.
     streak: std::ops::Range<u64>,
-    /// The number of spans that follow the next one, if that is known.
+    /// How many more spans the caller will read after its next call of `read`, if that is known.
     pub(crate) upcoming: Option<usize>,
 }
 

@@ -19,7 +19,7 @@ pub enum Error {
     /// An earlier call failed, with this error. The state of the disk is unknown, so every further call
     /// fails.
     Poisoned(String),
-    /// Another defragmentation or install is running. The handle stays valid.
+    /// Another defragmentation, or the installation of a snapshot, is running. The handle stays valid.
     Busy,
     /// The sink of an export failed. The handle stays valid.
     Sink(String),
@@ -50,7 +50,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// The end of the text for a file that has no known format.
+/// The end of the text in [`Error::NotOurs`] for a file that has no known format.
 pub(crate) const NOT_REDB: &str = "is not a redb file";
 
 impl Error {
@@ -101,7 +101,8 @@ pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
     }
 }
 
-/// Whether a failed read means that the bytes are lost.
+/// Whether a failed read means that the stored bytes are gone, so that the store is damaged: the file ends
+/// too early, or a sector cannot be read.
 pub(crate) fn is_lost(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::UnexpectedEof || platform::is_data_lost(error)
 }

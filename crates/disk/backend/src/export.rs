@@ -25,7 +25,8 @@ pub(crate) const ROW_BUCKET: &str = "key";
 /// The byte that etcd appends to the revision of a deletion.
 pub(crate) const TOMBSTONE_MARK: u8 = b't';
 
-/// A consistent state of the store to be written out. Drop it soon, since the file grows while it exists.
+/// A consistent state of the store to be written out. Drop it soon: while the export exists, freed pages are
+/// not reused, so the store's file grows.
 pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
@@ -36,7 +37,8 @@ pub struct Export {
 }
 
 impl Backend {
-    /// Flushes everything that is sealed and exports the state. It may include complete later batches.
+    /// Flushes everything that is sealed and exports the state. The state may also include whole batches that
+    /// were sealed after this call began.
     ///
     /// # Errors
     /// If the disk fails.
@@ -94,8 +96,8 @@ impl Export {
         self.write_with(None, sink)
     }
 
-    /// As [`Export::write_to`], with `storage_version` as the version of the layout, which the store does not
-    /// contain.
+    /// As [`Export::write_to`], and also writes `storage_version`, etcd's version of the file's schema, to
+    /// the bucket `meta`. The caller supplies it, because the store does not maintain that version.
     ///
     /// # Errors
     /// As those of [`Export::write_to`].
@@ -105,7 +107,8 @@ impl Export {
         writer.finish().map_err(sink_failed)
     }
 
-    /// Computes the layout for [`Export::stream`]. Long values are not read, only their lengths.
+    /// Computes the page layout of the bbolt file, which [`Export::stream`] needs in advance. Long values are
+    /// not read, only their lengths.
     ///
     /// # Errors
     /// The store's own failure.
@@ -116,7 +119,7 @@ impl Export {
     }
 
     /// As [`Export::write_with`], to a buffered sink without seeking. `layout` is the result of
-    /// [`Export::measure`] with the same version.
+    /// [`Export::measure`] with the same `storage_version`.
     ///
     /// # Errors
     /// As those of [`Export::write_to`].
@@ -232,6 +235,7 @@ impl Export {
             if let (Records::Verified, Some(COMPRESSED_MARK)) = (records, mark) {
                 verifier.record(key.value(), stored.value()).map_err(|error| self.health.report(error))?;
             }
+            // In background work, this counts the bytes and rests from time to time, to give way to clients.
             crate::pace::worked(value.len());
             key.value()[..].clone_into(&mut name);
             name.extend(mark);
@@ -267,6 +271,8 @@ impl Export {
         Ok(())
     }
 
+    /// Runs a read of the store, unless the store has failed before. If the read fails, that is recorded as
+    /// the store's failure.
     fn read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.health.guard(read)
     }
@@ -322,7 +328,8 @@ struct Rows<'t> {
 }
 
 impl Rows<'_> {
-    /// The byte that follows the revision in the pair's key, and its value.
+    /// Converts a stored row to a pair. Returns the mark that follows the revision in the pair's key, which
+    /// only a tombstone or a compressed row has, and the pair's value.
     fn read<'a>(&'a mut self, key: &RowKey, stored: &'a [u8]) -> Result<(Option<u8>, &'a [u8]), Error> {
         let row = decode_row(key, stored)?;
         let field = match row {

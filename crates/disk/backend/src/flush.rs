@@ -22,7 +22,8 @@ use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Writing a short row is as much work as this many bytes of a long one.
+/// The least number of bytes that a row counts as for [`pace`]: writing a short row is as much work as this
+/// many bytes of a long one.
 const ROW_WORK: usize = 512;
 
 /// The count of live bytes, updated with every change and stored in the same commit.
@@ -64,7 +65,8 @@ impl Packing {
 /// A row to be written.
 pub(crate) enum NewRow {
     Plain(Row),
-    /// A compressed row from a snapshot. Its dictionary must be [held](Commit::hold_dictionary).
+    /// A compressed row from another member's snapshot. Its compression dictionary must be
+    /// [held](Commit::hold_dictionary).
     Compressed(CompressedRow),
 }
 
@@ -102,11 +104,13 @@ impl Encoder<'_> {
             Some(values) => values.push(bytes),
             none => none.insert(Appender::new(transaction)?).push(bytes),
         };
+        // A `Field` describes a value that is stored apart: its span, its uncompressed length and its
+        // dictionary.
         let field = match row {
             NewRow::Compressed(row) => {
                 self.encoded.clone_from(&row.encoded);
-                // The row still has the frame's position in the sender's store, and gets the one in this
-                // store.
+                // The *frame* is the compressed value. The encoded row still has the frame's position in the
+                // sender's store, which is replaced by its position in this store.
                 move_field(key, store(&row.frame)?.begin, &mut self.encoded);
                 row.field
             }
@@ -138,10 +142,13 @@ impl Encoder<'_> {
 pub(crate) struct Commit {
     transaction: WriteTransaction,
     pub(crate) live: Live,
+    /// The number of rows that this commit has written.
     pub(crate) rows: usize,
+    /// The bytes of the rows and table changes that this commit has written.
     pub(crate) bytes: usize,
     /// The long values of the rows that this commit removes or replaces.
     dead: Vec<Field>,
+    /// The number of rows that each compression dictionary gains or loses in this commit.
     uses: Uses,
 }
 
@@ -164,7 +171,7 @@ impl Commit {
     }
 
     /// Writes rows. Rows above all stored ones, such as new revisions, are appended, which fills pages
-    /// completely; others are inserted. Long values are packed beside the rows.
+    /// completely; others are inserted. Long values are stored apart from the rows.
     pub(crate) fn put_rows(
         &mut self,
         rows: impl Iterator<Item = (RowKey, impl Into<NewRow>)>,
@@ -232,13 +239,13 @@ impl Commit {
     pub(crate) fn remove_rows(&mut self, keys: &[RowKey]) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         for run in keys.chunk_by(is_close) {
-            let mut wanted = run.iter().peekable();
+            let mut to_remove = run.iter().peekable();
             let mut gone = 0;
             let mut damage = None;
             // Keeps the rows that are not in `keys`, and all rows from the first damaged one on.
             let keep = |key: &RowKey, value: &[u8]| {
-                while wanted.next_if(|wanted| *wanted < key).is_some() {}
-                if damage.is_some() || wanted.next_if_eq(&key).is_none() {
+                while to_remove.next_if(|next| *next < key).is_some() {}
+                if damage.is_some() || to_remove.next_if_eq(&key).is_none() {
                     return true;
                 }
                 match decode_row(key, value) {
@@ -322,6 +329,7 @@ impl Commit {
 
 /// Whether `next` follows `key` so closely that scanning the rows between them is faster than a search.
 pub(crate) fn is_close(key: &RowKey, next: &RowKey) -> bool {
+    /// The largest distance, in main revisions.
     const CLOSE: u64 = 32;
     key < next && main_of(next) - main_of(key) <= CLOSE
 }
@@ -335,7 +343,8 @@ fn garbled(record: &Bytes) -> Bytes {
     record.into()
 }
 
-/// Writes one flush; `generations` are oldest first.
+/// Writes `work`, the queued changes of one flush, into a commit that the caller must finish. `generations`
+/// are oldest first.
 pub(crate) fn write(
     database: &Database,
     generations: &[Arc<Generation>],

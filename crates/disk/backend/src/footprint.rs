@@ -23,7 +23,8 @@ impl StoreFile<'_> {
         Footprint { live: self.0.size_in_use(), saved: self.saved_bytes() }
     }
 
-    /// Checks the room for a received state with these [live bytes](crate::Export::live_bytes).
+    /// Checks that the disk has room for a received snapshot with `live` [live
+    /// bytes](crate::Export::live_bytes).
     ///
     /// # Errors
     /// [`Error::Storage`] if it certainly cannot fit beside this store.
@@ -31,6 +32,8 @@ impl StoreFile<'_> {
         self.check_room_with(SpaceGuard::new, live)
     }
 
+    /// Like [`StoreFile::check_room`], but `guard` creates the checker of free space for the store's
+    /// directory.
     pub(crate) fn check_room_with(
         &self,
         guard: impl FnOnce(File) -> SpaceGuard,
@@ -58,8 +61,8 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Reads the footprint from a file that may be in use, or damaged elsewhere. `None` if that fails, or if
-    /// the file is not a store.
+    /// Reads the footprint from a store's file. The file may be in use, and its other pages may be damaged.
+    /// `None` if reading fails, or if the file is not a store.
     pub fn read(path: &Path) -> Option<Footprint> {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         let read = |name: &str| {

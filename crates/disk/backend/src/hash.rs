@@ -17,8 +17,8 @@ pub enum LongValues {
 
 impl Backend {
     /// Flushes everything that is sealed and returns the CRC-32C over the names, keys and values of all
-    /// tables, in the order of etcd's bucket names. It leaves out the position in the log, in which members
-    /// may differ.
+    /// tables, in the order of etcd's bucket names. The rows count as the bucket `key`. The consistent index,
+    /// the term and the storage version are left out, because members may differ in them.
     ///
     /// # Errors
     /// If the disk fails.
@@ -29,7 +29,7 @@ impl Backend {
     }
 }
 
-/// The checksum of one state.
+/// Computes the hash of [`Backend::hash_tables`] from a snapshot of the flushed data.
 pub(crate) fn hash_of(durable: &Durable) -> Result<u32, Error> {
     let mut hash = 0;
     let mut rows_done = false;
@@ -83,7 +83,7 @@ pub(crate) fn append_stored(
         Stored::Whole { tombstone, record } => append_row(hash, key, tombstone, record),
         Stored::Apart { rest, field, checksum, at } => {
             if long_values == LongValues::Read {
-                // This compares the value with `checksum`.
+                // The record is read only because the read fails if the value does not match `checksum`.
                 reader.record(key, stored)?;
             }
             // `rest` is the record without its value field, which belongs at offset `at`. The field's own

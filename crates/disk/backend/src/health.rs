@@ -30,7 +30,8 @@ pub(crate) struct Health {
     /// Set if a call has panicked. redb panics on damage that an earlier release has copied into a page with
     /// a valid checksum.
     has_panicked: AtomicBool,
-    /// Dropped with the last user of the database, which ends the wait of each [`Closing`].
+    /// A sender for each [`Closing`]. The senders are dropped with the last user of the database, which ends
+    /// the waits.
     closers: Mutex<Vec<Sender<Infallible>>>,
 }
 
@@ -91,7 +92,7 @@ impl Health {
     /// Makes one call to the disk, unless one failed before, and records a failure.
     pub(crate) fn guard<T>(&self, call: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.check()?;
-        let _note = RecordPanic(&self.has_panicked);
+        let _panic_recorder = RecordPanic(&self.has_panicked);
         call().map_err(|error| self.fail(error))
     }
 

@@ -25,7 +25,7 @@ impl HeldPages {
         self.pages.insert(offset, page.into());
     }
 
-    /// The offset of a page that has some of these bytes.
+    /// The offset of a held page that overlaps the `length` bytes at `offset`, if there is one.
     pub(crate) fn overlapping(&self, offset: u64, length: usize) -> Option<u64> {
         let (begin, page) = self.pages.range(..offset + length as u64).next_back()?;
         (begin + page.len() as u64 > offset).then_some(*begin)

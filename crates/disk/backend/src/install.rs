@@ -1,4 +1,5 @@
-//! Installs the state of another member.
+//! Installs the state of another member. A *state* is the whole contents of a store, and a snapshot's *body*
+//! is a state as it is transferred.
 //!
 //! There are three steps. A crash after any of them leaves either the old state or the new one, complete:
 //!
@@ -8,11 +9,13 @@
 //! 3. [`Installed::publish`] shows it to readers. This cannot fail. The write buffer of the old state is
 //!    dropped, since the snapshot is newer.
 //!
-//! The log refers to the snapshot before step 2. If the caller has no copy of the body, [`Incoming::keep`]
-//! lets the new file outlive the process, and [`Backend::find_kept`] finds it at the next start.
+//! The caller records the snapshot in the Raft log before step 2, so after a crash the next start needs the
+//! new state. If the caller has no copy of the body, [`Incoming::keep`] lets the new file outlive the
+//! process, and [`Backend::find_kept`] finds it at the next start.
 //!
-//! Reads that have begun keep the old file open until they finish. For the last two steps the caller excludes
-//! applying entries and compaction; defragmentations and other installs are excluded here.
+//! Reads that have begun keep the old file open until they finish. During the last two steps, the caller must
+//! ensure that no entry is applied and no compaction runs. This module itself locks out defragmentations and
+//! other installs.
 
 use crate::backend::{Shared, Writer};
 use crate::body::{Filling, RowBytes, read_bolt};
@@ -137,8 +140,8 @@ impl Drop for Temporary {
 }
 
 impl Backend {
-    /// Writes `body`, an etcd backend file, to `target` as the state at `at`, whose configuration replaces
-    /// the body's own.
+    /// Writes `body`, an etcd backend file, to `target` as the state at the log position `at`. The Raft
+    /// configuration in `at` replaces the one in the body.
     ///
     /// # Errors
     /// [`Error::Body`] when the body is damaged, has unknown contents, or is of another index or term;
@@ -205,7 +208,7 @@ impl Backend {
     }
 
     /// Checks the disk space for a bbolt body. The body's length includes free pages, so if that length does
-    /// not fit, the rows are counted instead.
+    /// not fit, the bytes of the rows are summed and checked instead.
     fn check_room_for_bolt(&self, mut body: impl Read + Seek) -> Result<(), Error> {
         self.file().check_room(body.seek(io::SeekFrom::End(0)).unwrap_or(0)).or_else(|_| {
             let mut rows = RowBytes(0);
@@ -259,7 +262,7 @@ impl Backend {
         Ok(Some(Incoming { new, switch: Switch::Rename { from, to, number: 0 }, temporary: Temporary(None) }))
     }
 
-    /// Removes the kept states at this index, or all.
+    /// Removes the [kept](Incoming::keep) states at this index, or all kept states if `index` is `None`.
     ///
     /// # Errors
     /// If the disk fails. The handle stays valid.
@@ -277,7 +280,8 @@ impl Backend {
     pub fn install(&self, incoming: Incoming<'_>) -> Result<Installed<'_>, Error> {
         let Incoming { new, switch, mut temporary } = incoming;
         let Shared { installs, copying, health, writer, .. } = &*self.shared;
-        // A running defragmentation checks this counter, and releases `copying` by giving up.
+        // A running defragmentation stops when it sees a waiting install in this counter, and so releases the
+        // lock `copying`.
         installs.fetch_add(1, Ordering::Relaxed);
         let copying = copying.lock();
         installs.fetch_sub(1, Ordering::Relaxed);
@@ -307,7 +311,8 @@ impl<'a> Receiving<'a> {
         self.filling.put(bucket, key, value)
     }
 
-    /// Makes the new state durable, at the position `expected` or without a position.
+    /// Makes the new state durable at the log position `expected`. With `None`, the state has no position, as
+    /// for [`Backend::receive_anew`].
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
@@ -355,7 +360,8 @@ impl Incoming<'_> {
     /// If the disk fails. The file is not kept then.
     pub fn keep(&mut self) -> Result<(), Error> {
         let Switch::Rename { from, to, number } = &mut self.switch else { return Ok(()) };
-        // Two leaders may send the same index, and neither state may replace the other's file.
+        // Two leaders may send states at the same index. `number` in the name keeps one state from replacing
+        // the other's file.
         let kept = open::sibling(to, &format!("{}{number}", kept_suffix(self.new.at.index)));
         std::fs::rename(&*from, &kept).map_err(|error| io_failed("cannot rename", from, &error))?;
         from.clone_from(&kept);

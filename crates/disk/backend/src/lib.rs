@@ -14,9 +14,9 @@
 //! buckets, such as leases and users.
 //!
 //! New rows go into a *generation*, a skip list that readers search at once. At the end of a batch of entries
-//! the writer *seals* it: its rows, table changes and index belong together from then on. A *flush*, on a
-//! thread of its own, writes complete batches in one redb transaction, index included. Then it *publishes* a
-//! new snapshot for readers, with the rows in redb and without their generations.
+//! the writer *seals* the batch: its rows, table changes and index belong together from then on. A *flush*,
+//! on a thread of its own, writes complete batches in one redb transaction, index included. Then it
+//! *publishes* a new snapshot for readers, with the rows in redb and without their generations.
 //!
 //! | | open batch | sealed | flushed |
 //! |---|---|---|---|
@@ -89,7 +89,8 @@
 //! - A long value is stored *apart* from its row, in the *stream* of all long values (`values.rs`).
 //! - Background work *gives way* to clients by resting between its steps ([`pace`]).
 //! - `planted::is` enables a deliberate bug, in test builds only.
-//! - A *span* is the place of one value in that stream, which is stored in *blocks* of equal size.
+//! - A *span* is the place of one value in the stream of long values. The stream is stored in *blocks* of
+//!   equal size.
 
 mod advice;
 mod backend;
@@ -170,16 +171,18 @@ impl Storage {
 /// Limits of the store.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Size of redb's page cache, in bytes. The positions of long values take up to an eighth more.
+    /// Size of redb's page cache, in bytes. The cached positions of long values take up to an eighth of this
+    /// size in addition.
     pub cache_bytes: usize,
-    /// Buffered bytes from which a flush is due, and the most bytes per transaction of a copy.
+    /// A flush is due once the write buffer has this many bytes. It is also the most bytes that one
+    /// transaction writes when the store is copied.
     pub flush_bytes: usize,
     /// Buffered bytes above which `wait_for_room` blocks the writer.
     pub buffer_bytes: usize,
     /// Maximum number of rows, table changes and removals in one flush, where each KiB of a large row counts
     /// as a row. A larger batch is flushed alone.
     pub flush_rows: usize,
-    /// Values of at least this length in bytes are packed beside the rows.
+    /// Values of at least this length in bytes are *long*, and are stored apart from their rows.
     pub apart_bytes: usize,
     /// Whether long values are compressed when they are written. Compressed values can be read in any case.
     pub compresses: bool,
@@ -203,14 +206,15 @@ impl Default for Options {
 }
 
 impl Options {
-    /// For commands and conversions. They write and read rows in order, so a large cache gains nothing, and
-    /// they may share the memory limit of a small container with its member.
+    /// The options for command-line tools and conversions, with a small cache. These write and read rows in
+    /// order, so a large cache gains nothing. They may also run in a member's small container, and share its
+    /// memory limit.
     pub fn sequential() -> Self {
         Options { cache_bytes: 4 << 20, ..Options::default() }
     }
 
-    /// The bytes per transaction of a new store. Beyond half of its cache, redb would write pages and read
-    /// them back.
+    /// The bytes that one transaction writes to a draft. A third of the cache leaves a margin: if a
+    /// transaction exceeded half of the cache, redb would write pages out and read them back.
     fn draft_bytes(&self) -> usize {
         self.flush_bytes.min((self.cache_bytes / 3).max(1 << 20))
     }

@@ -1,8 +1,9 @@
 //! The position of a store in its log, and the request that identifies that log.
 //!
-//! An index and a term do not identify a log: every cluster with the same flags begins with the same ones. A
-//! request has a random ID. So each flush records the ID of the last applied request, and a start compares it
-//! with the WAL.
+//! An index and a term do not identify a log: all clusters with the same flags begin with the same indexes
+//! and terms. A request, however, has a random ID. So each flush records the ID of the last applied request,
+//! and a start compares that ID with the WAL. In this file, *the record* is that stored ID, not the record of
+//! a row.
 //!
 //! The record includes the index of its flush. A release that does not write the record advances only the
 //! store's index. The two indexes then differ, and the record is ignored.
@@ -25,8 +26,8 @@ pub(crate) const LAST_REQUEST: &str = "last_request";
 pub struct LogPosition {
     /// The index of the last applied entry.
     pub index: u64,
-    /// The ID of the last request up to that entry. It is unknown until a request follows a snapshot, a
-    /// conversion or an upgrade.
+    /// The ID of the last request up to that entry. After a snapshot, a conversion or an upgrade, the ID is
+    /// unknown until the next request is applied.
     pub last_request: Option<u64>,
 }
 

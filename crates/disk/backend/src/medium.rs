@@ -1,6 +1,9 @@
 //! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its
 //! length, the number of bytes written, and the [pace](crate::pace) of background threads.
 //!
+//! Drafts and threads that give way *hold back* the pages that they write: the pages stay in memory, and
+//! reach the file later, in the order of their offsets.
+//!
 //! Many responses contain the store's size, so the length is kept in an atomic and needs no system call.
 
 use crate::cached;
@@ -20,7 +23,8 @@ use std::ops::{Bound, Deref};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-/// The most bytes that are held back, unless redb's cache is smaller. A flush that gives way writes less.
+/// The most bytes that are held back. If redb's cache is smaller, its size is the limit instead. A flush that
+/// gives way writes fewer bytes than this.
 const HELD_BYTES: usize = 12 << 20;
 
 /// A shared handle to the bytes of a database. redb owns one clone, and does all its I/O through it.
@@ -55,11 +59,12 @@ pub(crate) struct State {
     step: Mutex<SyncStep>,
     /// The bytes written since the last sync.
     unsynced: AtomicUsize,
-    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a
-    /// failure. That is only for a file that a crash discards.
+    /// Whether the store is a draft. A commit of a draft is not durable: the file is synced only after a
+    /// certain number of bytes, and a failed write may be reported only by a later call. This is safe because
+    /// a crash discards the file.
     pub(crate) is_draft: AtomicBool,
-    /// While this is set, nothing is synced. It is for a store that a crash discards, and that overwrites
-    /// most of its pages.
+    /// Whether the store is a *scratch* store: one that a crash discards, and that overwrites most of its
+    /// pages. While this is set, nothing is synced.
     pub(crate) is_scratch: AtomicBool,
     /// The background writer, which writes and syncs a draft's pages on other threads.
     background_writer: RwLock<WriteBehind>,
@@ -104,8 +109,9 @@ impl Medium {
         }
     }
 
-    /// Writes to the file. While clients need the disk for the WAL (`Disk::is_needed`), it first syncs if a
-    /// step's worth of bytes is unsynced, so that no sync of the WAL waits for more than that.
+    /// Writes to the file. While clients need the disk for the WAL (`Disk::is_needed`), this first syncs the
+    /// file if the write would bring the unsynced bytes above `step`. So no sync of the WAL waits for more
+    /// than one step of bytes.
     fn write_in_steps(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let unsynced = self.unsynced.load(Ordering::Relaxed);
         if unsynced > 0 && unsynced + data.len() > self.step.lock().bytes() && self.disk.is_needed() {
@@ -210,13 +216,13 @@ impl StorageBackend for Medium {
     }
 
     fn close(&self) -> io::Result<()> {
-        // Pages that are still held belong to no commit, and a draft is discarded anyway, so errors are
-        // ignored.
+        // Pages that are still held back belong to no commit, so they are not written. The background writer
+        // has only a draft's pages, and a draft is discarded anyway, so its errors are ignored.
         let _ = self.background_writer.write().await_syncs();
         self.inner.close()
     }
 
-    // The locks exclude other processes, so all of them are passed on.
+    // File locks keep other processes out of the database, so every lock method is forwarded to `inner`.
 
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
         self.inner.try_lock_range(start, end)

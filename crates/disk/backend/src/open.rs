@@ -41,9 +41,11 @@ pub(crate) fn sibling(path: &Path, suffix: &str) -> PathBuf {
 }
 
 pub(crate) const CREATING: &str = ".creating";
+/// The suffix of a defragmentation's copy.
 pub(crate) const COPYING: &str = ".defragmenting";
 pub(crate) const INSTALLING: &str = ".installing";
-/// A received state that the log may refer to. Opening the store does not remove it.
+/// The suffix of a store that was built from another member's snapshot. Opening the store keeps such a file,
+/// because the Raft log may refer to that snapshot.
 pub(crate) const KEPT: &str = ".received";
 
 /// Only the owner may read the data.
@@ -66,6 +68,8 @@ pub(crate) fn open_file(path: &Path, cache: usize) -> Result<Opened, Error> {
     Ok(opened)
 }
 
+/// Opens or creates a store on a medium that the caller provides, such as memory or the simulator's disk.
+/// `cache` is the cache size in bytes.
 pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result<Opened, Error> {
     let broken = |error: std::io::Error| Error::Storage(error.to_string());
     let size = disk.len().map_err(broken)?;
@@ -73,8 +77,9 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
         let mut header = [0; HEADER];
         let length = size.min(HEADER as u64) as usize;
         disk.read(0, &mut header[..length]).map_err(|error| read_failed(0, &error))?;
-        // A crash may have interrupted the creation, since there is no rename here. redb writes the
-        // first bytes last, so nothing was stored while they are zero, or before the first commit.
+        // This medium cannot be renamed, so a crash may have left an incomplete new store on it. redb writes
+        // its magic number last. So if those bytes are still zero, or the header shows no commit, nothing was
+        // stored yet, and the creation begins again.
         let is_blank = header.starts_with(&[0; MAGIC.len()]);
         if !is_blank && !header.starts_with(&MAGIC) {
             return Err(without_magic(&header, size, "this disk"));
@@ -94,7 +99,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
     Ok(opened)
 }
 
-/// Creates a store at `path`, which must not exist. It is durable except for its name.
+/// Creates a store at `path`, which must not exist. The contents are synced, but the directory entry is not.
 fn create_at(path: &Path, cache: usize) -> Result<Opened, Error> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path);
     let file = file.map_err(|error| io_failed("cannot create", path, &error))?;
@@ -110,7 +115,8 @@ fn create_at(path: &Path, cache: usize) -> Result<Opened, Error> {
     Ok(opened)
 }
 
-/// Creates a store that a crash discards, and whose writes fail before the disk is full.
+/// Creates a store that a crash discards. `guard` builds the check of free space that makes the store's
+/// writes fail before the disk is full.
 pub(crate) fn create_draft(
     path: &Path,
     cache: usize,
@@ -143,7 +149,8 @@ pub(crate) fn remove_stale(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Removes what an earlier process has left beside the store, which is locked now.
+/// Removes the temporary files that an earlier process has left beside the store. This process holds the
+/// store's lock, so no other process uses them.
 fn remove_temporary(path: &Path) -> Result<(), Error> {
     siblings(path, &[CREATING, COPYING, INSTALLING])?.iter().try_for_each(|file| remove_stale(file))
 }
@@ -238,7 +245,8 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     // The file is not locked yet, so apparent damage may come from another process that writes. Such errors
     // are ignored here: opening the file then reports either the lock or the damage.
     let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
-    // `FORMAT` is the key of the format marker in the metadata table `OWN`, and its current value.
+    // `FORMAT.0` is the key of the format marker in the metadata table `OWN`, and `FORMAT.1` is its value in
+    // a new store.
     read_entry(&read_at, OWN.name(), FORMAT.0.as_bytes())
         .map_or(Ok(()), |format| check_format(format, &place))
 }
@@ -309,7 +317,7 @@ pub(crate) fn own(reads: &ReadTransaction, key: &str) -> Result<Option<Vec<u8>>,
     }
 }
 
-/// Reads the position and the count of live bytes.
+/// Reads the store's position in the Raft log (its consistent index), and the count of live bytes.
 pub(crate) fn read_position(database: &Database) -> Result<(Consistent, Live), Error> {
     let reads = database.begin_read().map_err(failed)?;
     Ok((position(&reads)?, live(&reads)?))

@@ -2,12 +2,12 @@
 //!
 //! A sync of the WAL waits for all earlier writes to its disk, and a request waits for a core. So a thread
 //! that holds a [`GivingWay`] works in steps. After each step it rests for as long as the step occupied the
-//! core or the disk that clients need, less the time that it has waited already. It thus gets at least about
-//! half of either, and finishes under any load.
+//! core or the disk that clients need, less the time that the step has spent waiting. The thread thus gets at
+//! least about half of the core's time and of the disk's time, and finishes under any load.
 //!
 //! - Clients need the core for a moment after each request. A step processes [`STEP`] bytes.
 //! - They need the [`Disk`] of the WAL for a second after each write. A step that writes to it ends with a
-//!   sync, and its size follows the disk (`sync_step.rs`).
+//!   sync, and the size of such a step adapts to the disk's speed (`sync_step.rs`).
 //!
 //! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command
 //! and in the simulator. Reads and writes of any store are counted automatically. Other work calls [`worked`]
@@ -37,12 +37,13 @@ pub const STEP: usize = 256 << 10;
 /// The bytes per sync of a [`SteppedFile`] while its thread does not give way.
 const UNPACED_STEP: usize = 8 << 20;
 
-/// The bytes that are freed in one step, with and without giving way. Freeing blocks a disk that discards.
+/// The bytes that are freed in one step, with and without giving way. A disk that discards freed blocks
+/// (TRIM) is busy while it does so.
 const FREE_STEP: u64 = 2 << 20;
 const UNPACED_FREE_STEP: u64 = 64 << 20;
 
 /// The bytes per second that freeing must reach, or else it hurries. On some disks a small step lasts as long
-/// as a large one.
+/// as a large one, so freeing a file in small steps would take too long.
 const FREE_RATE: f64 = 100e6;
 
 const MAX_REST: Duration = Duration::from_millis(200);
@@ -148,7 +149,7 @@ impl Pace {
     }
 
     /// The clients to which the work gives way, unless it hurries.
-    fn uses(&self, now: Instant) -> Option<&ClientActivity> {
+    fn clients_unless_hurrying(&self, now: Instant) -> Option<&ClientActivity> {
         let clients = self.clients.as_ref()?;
         let is_late = self.deadline.is_some_and(|deadline| now >= deadline);
         let is_behind =
@@ -159,14 +160,15 @@ impl Pace {
     /// How long to rest after a step. Time in which the step occupied nothing that clients need counts as
     /// rest already.
     fn rest(&self, spent: Spent, now: Instant) -> Duration {
-        let Some(uses) = self.uses(now) else { return Duration::ZERO };
-        // A read from the page cache occupies no disk, however long it is preempted.
+        let Some(clients) = self.clients_unless_hurrying(now) else { return Duration::ZERO };
+        // A read from the page cache occupies no disk, however long it is preempted. So reads count as disk
+        // time only up to the time for which the thread was asleep.
         let asleep = spent.elapsed.saturating_sub(spent.cpu + spent.preempted);
         let disk = spent.writing + spent.reading.min(asleep);
         // Disk time counts only if clients have written recently, and CPU time only if they have just made a
         // request.
-        let disk = disk * u32::from(uses.writes.is_within(ACTIVE_FOR, now));
-        let cpu = spent.cpu * u32::from(uses.requests.is_within(CORE_NEEDED_FOR, now));
+        let disk = disk * u32::from(clients.writes.is_within(ACTIVE_FOR, now));
+        let cpu = spent.cpu * u32::from(clients.requests.is_within(CORE_NEEDED_FOR, now));
         let waited = spent.elapsed.saturating_sub(cpu + disk);
         cpu.max(disk).saturating_sub(waited).min(MAX_REST)
     }
@@ -239,12 +241,14 @@ pub fn is_background() -> bool {
 
 /// Whether this thread gives way right now.
 pub fn is_giving_way() -> bool {
-    gives_way_to(|uses| &uses.requests)
+    gives_way_to(|clients| &clients.requests)
 }
 
 fn gives_way_to(activity: fn(&ClientActivity) -> &Activity) -> bool {
     let now = Instant::now();
-    PACE.with_borrow(|pace| pace.uses(now).is_some_and(|uses| activity(uses).is_within(ACTIVE_FOR, now)))
+    PACE.with_borrow(|pace| {
+        pace.clients_unless_hurrying(now).is_some_and(|clients| activity(clients).is_within(ACTIVE_FOR, now))
+    })
 }
 
 /// Counts processed bytes, and rests if they complete a step.
@@ -308,8 +312,8 @@ impl Disk {
         if !self.is_needed() {
             return self.write(bytes, sync);
         }
-        // The bytes count twice, since a step of whole pages may fall a little short of `STEP`, and must
-        // still end with a rest.
+        // A rest follows only once `STEP` bytes are counted. A sync of whole pages may fall a little short of
+        // `STEP`, so its bytes are counted twice.
         let (done, took) = self.write(2 * bytes, || timed(sync));
         step.lock().record(bytes, took);
         done
@@ -317,7 +321,7 @@ impl Disk {
 
     /// Whether this disk has the WAL, clients are writing, and this thread gives way to them right now.
     pub(crate) fn is_needed(&self) -> bool {
-        self.has_wal() && gives_way_to(|uses| &uses.writes)
+        self.has_wal() && gives_way_to(|clients| &clients.writes)
     }
 
     /// Whether this thread does background work, and this disk shares a device with the WAL's or either is
@@ -378,12 +382,13 @@ impl Write for SteppedFile<'_> {
 /// Those of the file, which must be open for writing.
 pub fn free_space(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
-    // A file with another hard link is kept.
+    // A file that still has a hard link must keep its contents, so nothing of it is freed.
     let mut length = if metadata.nlink() == 0 { metadata.len() } else { 0 };
-    let _hurry = Pace::current().hurry_after(Duration::from_secs_f64(length as f64 / FREE_RATE)).enter();
+    let _pace_guard = Pace::current().hurry_after(Duration::from_secs_f64(length as f64 / FREE_RATE)).enter();
     let disk = Disk::of(file);
     while length > 0 {
         length = length.saturating_sub(if disk.is_needed() { FREE_STEP } else { UNPACED_FREE_STEP });
+        // Each truncation counts as one whole step.
         disk.write(STEP, || file.set_len(length))?;
     }
     Ok(())

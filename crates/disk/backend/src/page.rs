@@ -95,7 +95,8 @@ impl Link {
         Some(Link { offset, order, checksum: u32::from_le_bytes(array(bytes, checksum_at)?), layout })
     }
 
-    /// Decodes the link to the root of a tree, unless the flag at `flag_at` marks the tree as empty.
+    /// Decodes the link to the root of a tree, which begins at byte `at`. Returns `None` if the byte at
+    /// `flag_at` is 0, which marks the tree as empty.
     fn root(bytes: &[u8], flag_at: usize, at: usize, layout: Layout) -> Option<Link> {
         Link::decode(bytes, at, at + 8, layout).filter(|_| bytes.get(flag_at) != Some(&0))
     }
@@ -121,8 +122,9 @@ pub(crate) struct Header {
 
 impl Header {
     pub(crate) fn parse(bytes: &[u8; HEADER]) -> Result<Header, Damage> {
-        // No checksum covers these fields, and Cairn has never written other values.
-        // The page size, and the header pages and data pages of a region.
+        // Bytes 12, 16 and 20 hold the page size, the number of header pages in a region, and the number of
+        // data pages in a region. No checksum covers these fields, so they are compared with the only values
+        // that Cairn has ever written.
         let geometry = [12, 16, 20].map(|at| length(bytes, at));
         if geometry != [Some(PAGE), Some(0), Some(REGION as usize)] {
             return Err(Damage::Header("the page size or region size is invalid"));
@@ -141,6 +143,7 @@ impl Header {
             false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),
         };
         let Slot { tables, system, .. } = slot.ok_or(Damage::Header("the last commit fails its checksum"))?;
+        // The file consists of the header's page, `regions` full regions, and `pages` further pages.
         let [regions, pages] = [24, 28].map(|at| length(bytes, at).unwrap_or_default() as u64);
         let length = (1 + regions * REGION + pages).saturating_mul(PAGE as u64);
         Ok(Header { tables, system, is_uncommitted, length })
@@ -172,7 +175,7 @@ pub(crate) struct Page<'a> {
     bytes: &'a [u8],
     layout: Layout,
     is_leaf: bool,
-    /// The number of keys. A branch has one more child.
+    /// The number of keys. A branch has `count + 1` children.
     count: usize,
 }
 
@@ -199,25 +202,29 @@ impl<'a> Page<'a> {
         self.bytes.get(..if self.is_leaf { self.value_at(self.count)? } else { self.key_at(self.count)? })
     }
 
-    /// The position of the list of the ends of the keys, which exists only if their widths vary.
+    /// The position of the list that has the end offset of each key. The list exists only if the keys vary in
+    /// width.
     fn key_ends_at(&self) -> usize {
         // After its header, a branch has a checksum (16 bytes) and a page number (8 bytes) for each child.
         if self.is_leaf { 4 } else { 8 + 24 * (self.count + 1) }
     }
 
-    /// The position of a leaf's list of the ends of the values, which exists only if their widths vary.
+    /// The position of a leaf's list that has the end offset of each value. The list exists only if the
+    /// values vary in width.
     fn value_ends_at(&self) -> usize {
         self.key_ends_at() + self.layout.key.map_or(4 * self.count, |_| 0)
     }
 
-    /// The position at which a key begins, or at which the last one ends.
+    /// The position at which key `number` begins. For `number == count`, the position at which the last key
+    /// ends.
     fn key_at(&self, number: usize) -> Option<usize> {
         let has_value_ends = self.is_leaf && self.layout.value.is_none();
         let first = self.value_ends_at() + if has_value_ends { 4 * self.count } else { 0 };
         self.item_at(first, self.layout.key, self.key_ends_at(), number)
     }
 
-    /// The position at which a leaf's value begins, or at which the last one ends.
+    /// The position at which value `number` of a leaf begins. For `number == count`, the position at which
+    /// the last value ends.
     fn value_at(&self, number: usize) -> Option<usize> {
         self.item_at(self.key_at(self.count)?, self.layout.value, self.value_ends_at(), number)
     }
@@ -289,7 +296,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-/// Reads the little-endian u32 at `at`.
+/// Reads the little-endian u32 at `at`, which is a length, a count or an offset.
 fn length(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(array(bytes, at)?)).ok()
 }

@@ -1,4 +1,5 @@
-//! The format of snapshots between Cairn's members: the pairs of etcd's buckets, in order.
+//! The format of snapshots between Cairn's members: the key-value pairs of etcd's buckets, sorted by bucket
+//! and key.
 //!
 //! A bbolt file can be read only once it is complete, so its receiver writes all data twice. This format is
 //! converted while it arrives. It is never stored. Compressed rows stay compressed (`compressed_row.rs`).
@@ -17,7 +18,8 @@ use std::io::{self, Read, Write};
 /// The first bytes of a snapshot in Cairn's format. A bbolt file begins with zeros.
 pub const PAIRS_MAGIC: &[u8] = b"cairn pairs 1\n";
 
-/// The three zero lengths that end the pairs. The three lengths before each pair have the same size.
+/// The three zero lengths that follow the last pair. `END.len()` is also the size of the three lengths with
+/// which every pair begins.
 const END: [u8; 12] = [0; 12];
 
 /// Counts the bytes that a [`Writer`] would write.
@@ -37,7 +39,7 @@ impl Sink for Size {
 pub(crate) struct Writer<F> {
     sink: F,
     checksum: u32,
-    /// What precedes the value of a pair.
+    /// A reused buffer for the bytes before a pair's value: the three lengths, the bucket name and the key.
     head: Vec<u8>,
 }
 

@@ -1,8 +1,8 @@
 //! Removes rows in bounded steps, and repacks the values that they leave behind.
 //!
 //! redb reads a block of values in order to remove it, and nothing else is flushed meanwhile. So the thread
-//! that removes rows reads their blocks first, without a lock, and gives a commit no more than
-//! [`REMOVAL_BYTES`].
+//! that removes rows reads their blocks first, without a lock, and limits the rows that one commit removes to
+//! about [`REMOVAL_BYTES`].
 //!
 //! A block of values is freed only when all its bytes are *dead*, which means that their rows are removed.
 //! Under random updates, a few surviving values would keep several times their size allocated. So while the
@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The bytes of removed rows after which they are flushed.
+/// Queued removals are flushed once their rows total this many bytes.
 const REMOVAL_BYTES: usize = 8 << 20;
 
 /// A removed row counts as at least this long, which bounds their number in the write buffer.
@@ -36,17 +36,17 @@ const ROWS_PER_STEP: usize = 16_384;
 /// when most of its neighbours are gone.
 #[derive(Debug, Default)]
 pub struct Repacking {
-    /// The last row that was examined.
+    /// The cursor: the last row that was examined.
     after: Option<RowKey>,
     /// The dead bytes that are still to be freed.
     surplus: u64,
-    /// How many more times the cursor may reach the last row and wrap around.
+    /// How many more times the cursor may reach the end of the rows and wrap around.
     laps: u8,
 }
 
 impl Backend {
-    /// As [`Backend::delete_rows`], for as many of the first `keys` as one commit can remove. Returns their
-    /// number, which is 0 only without keys. It may flush.
+    /// Queues the removal of rows with [`Backend::delete_rows`], for as many of the first `keys` as one
+    /// commit can remove. Returns their number, which is 0 only without keys. It may flush.
     ///
     /// # Errors
     /// If the disk fails.
@@ -106,6 +106,7 @@ impl Backend {
             return Ok(());
         }
         drop(source);
+        // Holding `writer` blocks flushes, so this guard limits how long the thread gives way.
         let _hurry = shared.hurry_for_flushes();
         let current = shared.durable();
         let mut existing = Vec::with_capacity(rows.len());
@@ -123,7 +124,7 @@ impl Backend {
         shared.publish_live(writer.live);
         shared.disk.add(Cause::Compaction, writer.take_written());
         let durable = Durable::of(&writer.database, &writer.medium)?;
-        // No batch was flushed (0), so all generations stay.
+        // The argument 0 means that no batch was flushed, so all generations stay.
         shared.publish(&mut writer, durable, 0);
         Ok(())
     }
@@ -134,8 +135,8 @@ impl Backend {
 fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, usize), Error> {
     let mut count = 0;
     let mut bytes = 0;
-    // A scratch store, which a crash discards, serves no clients, and its cache is too small to keep the
-    // values.
+    // Values are not prefetched in a scratch store, which is a temporary one that a crash discards. Such a
+    // store serves no clients, and its cache is too small to keep the values.
     let reads_values = !durable.blocks.medium.is_scratch.load(Ordering::Relaxed);
     for run in keys.chunk_by(is_close) {
         let mut rows = durable.rows.range::<&RowKey>(&run[0]..=&run[run.len() - 1]).map_err(failed)?;
@@ -162,7 +163,8 @@ fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, u
 }
 
 impl Repacking {
-    /// Reads the next rows that hold too many dead bytes, until they have `room` bytes.
+    /// Reads the next rows whose values keep too many dead bytes allocated, until their records total `room`
+    /// bytes.
     fn select(&mut self, source: &Durable, room: usize) -> Result<Vec<(RowKey, Row)>, Error> {
         let dead = source.transaction().open_table(DEAD_VALUES).map_err(failed)?;
         let after = self.after;

@@ -3,11 +3,12 @@
 //! A scrub lasts hours, and a read transaction that old would make the file grow. So each step checks a part
 //! of the newest commit, and the next step continues after the last key that was checked. Clients may append
 //! to a table faster than it is checked. So the scrub moves on to the next table once it has checked as many
-//! bytes as the whole file had when it began this one.
+//! bytes of the current table as the whole file had when that table's check began.
 //!
-//! A value may have been damaged before its page was hashed. So the pages of long values are read in the
-//! order of their rows, and each value is compared with the checksum in its row. A *link* is the offset,
-//! length and checksum of a page, as its parent stores them. A *catalog* is a tree that lists tables.
+//! A value may have been damaged before its page was hashed, and the page's checksum then hides the damage.
+//! So the pages of long values are read in the order of their rows, and each value is compared with the
+//! checksum in its row. A *link* is the offset, length and checksum of a page, as its parent stores them. A
+//! *catalog* is a tree that lists tables.
 
 use crate::StoreFile;
 use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
@@ -24,8 +25,8 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use zstd::zstd_safe::DDict;
 
-/// The pages of values that a step keeps, since neighbouring rows share them.
-const KEPT_PAGES: usize = 64;
+/// The most pages that a [`Lookup`] caches. The values of neighbouring rows are often in the same pages.
+const MAX_CACHED_PAGES: usize = 64;
 
 /// Where a scrub continues. The default is the beginning of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,12 +63,12 @@ impl StoreFile<'_> {
         Err(Error::Corrupt(format!("the file was {what}")).in_file(path))
     }
 
-    /// Checks about `bytes` of the pages on the disk, and at least one, from `from` on. Returns where to
-    /// continue, or `None` at the end. Does nothing if the store is on a custom disk.
+    /// Checks pages on the disk, beginning at the cursor `from`: about `bytes` bytes, and at least one page.
+    /// Returns where to continue, or `None` at the end. Does nothing if the store's medium is not a file.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for a damaged or unreadable page or value. The handle stays valid: only a call that
-    /// needs it fails.
+    /// [`Error::Corrupt`] for a damaged or unreadable page or value. The store stays usable: only a call that
+    /// needs the damaged data fails.
     pub fn scrub(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, Error> {
         let Some(path) = &self.0.shared.path else { return Ok(None) };
         let open = || {
@@ -78,8 +79,8 @@ impl StoreFile<'_> {
         self.scrub_with(open, from, bytes).map_err(|error| error.in_file(path))
     }
 
-    /// As [`StoreFile::scrub`], also on a custom disk. `open` returns a function that reads the current
-    /// medium at an offset.
+    /// As [`StoreFile::scrub`], also for a medium that is not a file. `open` returns a function that reads
+    /// the current medium at an offset.
     ///
     /// # Errors
     /// As [`StoreFile::scrub`].
@@ -91,10 +92,12 @@ impl StoreFile<'_> {
     ) -> Result<Option<ScrubCursor>, Error> {
         self.0.shared.health.check()?;
         // Under this lock the path, the header and the published snapshot belong to the same commit. The
-        // snapshot keeps the pages of Cairn's tables from being reused, but not those of redb's own.
+        // snapshot (`_pinned`) keeps the pages of Cairn's tables from being reused, but not the pages of
+        // redb's own tables. So those are checked before the lock is released.
         let writer = self.0.shared.writer.lock();
         let _pinned = self.0.shared.durable();
-        // Flushes wait for the lock, so this thread limits its rests.
+        // Flushes wait for the lock. While the guard `hurry` lives, this thread gives way to clients only for
+        // a limited time.
         let hurry = self.0.shared.hurry_for_flushes();
         let read_at = open()?;
         let reader = Reader::new(&read_at);
@@ -155,15 +158,16 @@ fn check_tables(
                 let row = <&RowKey>::try_from(key).ok().filter(|_| has_rows);
                 let apart = row.map_or(Ok(0), |row| values.check(row, value))?;
                 left = left.saturating_sub((key.len() + value.len() + apart) as u64);
-                // The values of one page may be much longer than a step.
+                // The long values of one page's rows may far exceed the step's budget, so the step can end
+                // within a page.
                 if apart > 0 && reader.is_spent() {
                     return Ok(Some(key.to_vec()));
                 }
             }
             Ok(None)
         })?;
-        // The step has ended within this table, and the next one continues there unless the table's allowance
-        // is used up.
+        // If the step has ended within this table, the next step continues there, unless the table's share of
+        // the scrub (`left`) is used up.
         if after.is_some() && left > 0 {
             return Ok(Some(ScrubCursor { table, after, left }));
         }
@@ -259,7 +263,7 @@ impl<'a> Lookup<'a> {
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        if self.pages.len() >= KEPT_PAGES {
+        if self.pages.len() >= MAX_CACHED_PAGES {
             self.pages.clear();
         }
         let mut next = self.root;
@@ -283,7 +287,7 @@ impl<'a> Lookup<'a> {
 /// Reads and checks the trees of a file.
 struct Reader<'a> {
     read_at: &'a dyn Fn(&mut [u8], u64) -> std::io::Result<()>,
-    /// The bytes after which a walk stops.
+    /// The bytes that may still be read before a walk stops.
     budget: Cell<usize>,
 }
 

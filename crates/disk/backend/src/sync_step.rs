@@ -1,9 +1,10 @@
-//! How many bytes a job writes per sync while it gives way to the WAL.
+//! The *step* of a background job: how many bytes it writes per sync. A sync of the WAL may have to wait for
+//! the job's sync, so the step is limited.
 //!
-//! A sync costs a fixed latency and the transfer of its bytes. The step is sized so that both are equal: a
-//! smaller one would hardly shorten the WAL's wait, and a larger one could at most double the job's rate. An
-//! occasional tiny step, a *probe*, measures the latency. A sync without data would not, since it skips the
-//! journal and often the device.
+//! A sync costs a fixed latency and the time to transfer its bytes. The step is sized so that these two times
+//! are equal: a smaller step would hardly shorten the WAL's wait, and a larger step could at most double the
+//! job's rate. An occasional tiny step, a *probe*, measures the latency. A sync without data cannot measure
+//! it, since such a sync skips the file system's journal and often the device.
 
 use crate::pace::STEP;
 use std::time::Duration;
@@ -14,7 +15,8 @@ pub(crate) const MAX_STEP: usize = 4 << 20;
 const PROBE: usize = 32 << 10;
 const STEPS_PER_PROBE: usize = 16;
 
-/// Below this, times depend on the scheduler as much as on the disk, and the smallest step is fast enough.
+/// Below this latency, measured times depend on the scheduler as much as on the disk, and the smallest step
+/// is fast enough.
 const MIN_LATENCY: Duration = Duration::from_millis(2);
 
 /// The adaptive number of bytes between two syncs of one file.
@@ -23,13 +25,15 @@ pub(crate) struct SyncStep {
     bytes: usize,
     /// The times of the last probes, oldest first. Their median is the latency.
     probes: [Duration; 3],
-    /// The number of slow steps until the next probe; 0 if the next sync is a probe.
+    /// The number of steps until the next probe; 0 if the next sync is a probe. Only steps whose sync lasts
+    /// at least [`MIN_LATENCY`] count.
     until_probe: usize,
 }
 
 impl Default for SyncStep {
     fn default() -> Self {
-        // These initial probes make the median zero at first, and then the time of the first real probe.
+        // The median of these placeholders is zero. The first real probe pushes out the first zero, and so
+        // becomes the median of `[MAX, ZERO, probe]`.
         SyncStep { bytes: STEP, probes: [Duration::ZERO, Duration::MAX, Duration::ZERO], until_probe: 1 }
     }
 }
@@ -56,7 +60,8 @@ impl SyncStep {
             // The ideal step lasts twice the latency, so `factor` scales the last step to that time.
             let factor = if sorted[1] < MIN_LATENCY { 0.0 } else { 2.0 * sorted[1].div_duration_f64(took) };
             let fitting = (bytes.min(self.bytes) as f64 * factor) as usize;
-            // The step shrinks by at most half at a time, and not at all after a sync that was fast enough.
+            // The step shrinks by at most half at a time. With a `factor` of 1 or more, the sync was no
+            // slower than the ideal, and the step does not shrink.
             let least = if factor < 1.0 { self.bytes / 2 } else { self.bytes };
             self.bytes = fitting.max(least).clamp(STEP, MAX_STEP);
         }

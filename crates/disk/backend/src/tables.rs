@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 /// etcd's revision key: 8 bytes main revision, big endian; `_`; 8 bytes sub revision, big endian.
 ///
-/// etcd appends a `t` to the key of a tombstone. Here it has the same key, and the `t` is added in hashes and
-/// snapshot files.
+/// etcd appends a `t` to the key of a tombstone. Here the key of a tombstone has no suffix, and the `t` is
+/// added only in hashes and snapshot files.
 pub type RowKey = [u8; 17];
 
 /// The key of the row at this revision, which must not be negative.
@@ -123,15 +123,20 @@ pub struct Consistent {
 
 // The encoding in redb.
 
-/// Rows under their 17-byte key. The value is a tag byte, a CRC-32C (4 bytes, big endian) of key, tag and the
-/// rest, and the record. The value field of a long record is stored apart (see `values.rs`): then the tag is
-/// another one, and the checksum is followed by the field's position, its checksum, its offset in the record,
-/// and the rest of the record. A compressed field has a third tag, and before the rest of the record its
-/// uncompressed length and the number of its dictionary. Its checksum is that of the uncompressed bytes.
+/// Rows under their 17-byte key. A stored row is a tag byte, the row's checksum and a body. The checksum is a
+/// CRC-32C (4 bytes, big endian) of the key, the tag and the body. The tag decides what the body holds:
+///
+/// - `LIVE` or `TOMBSTONE`: the whole record.
+/// - `APART`: the record's value field is long, and is stored apart (see `values.rs`). The body has the
+///   field's span (its position and length in the stream), the field's checksum, the field's offset in the
+///   record, and the rest of the record.
+/// - `COMPRESSED`: like `APART`, but the field is compressed. Before the rest of the record, the body also
+///   has the field's uncompressed length and the number of its compression dictionary. The field's checksum
+///   is that of the uncompressed bytes.
 ///
 /// A tombstone is marked by the tag and not by an 18th byte of the key, because keys of one width take less
-/// space, and a row can be found without knowing its kind. Every read checks the checksum. Unlike that of the
-/// page, it is not computed again when the row moves to another page.
+/// space, and a row can be found without knowing its kind. Every read checks the row's checksum. Unlike a
+/// page's checksum, the row's is not computed again when the row moves to another page.
 pub(crate) const ROWS: redb::TableDefinition<&'static RowKey, &'static [u8]> =
     redb::TableDefinition::new("key");
 
@@ -139,6 +144,7 @@ const LIVE: u8 = b'p';
 const TOMBSTONE: u8 = b't';
 const APART: u8 = b'v';
 const COMPRESSED: u8 = b'z';
+/// The length of a row's tag and checksum.
 const ROW_PREFIX: usize = 5;
 
 /// A decoded row.
@@ -205,7 +211,8 @@ pub(crate) fn encode_row(key: &RowKey, row: &Row, value: &mut Vec<u8>) {
     value.extend_from_slice(&row.record);
 }
 
-/// The position of a record's value field, if it has at least `apart` bytes and must be stored apart.
+/// The range of the value field within a row's record, if that field must be stored apart. `apart` is the
+/// smallest length, in bytes, of a field that is stored apart.
 pub(crate) fn field_apart(row: &Row, apart: usize) -> Option<std::ops::Range<usize>> {
     if row.tombstone || row.record.len() < apart {
         return None;
@@ -321,7 +328,8 @@ pub(crate) const CONF_STATE: &[u8] = b"confState";
 /// etcd's key in `meta` for the version of the layout, which may differ between members.
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The changes of `meta` for a position. A missing configuration leaves the old one.
+/// The changes of the table `meta` that record the log position `at`. If `at` has no Raft configuration, the
+/// stored configuration stays.
 pub(crate) fn position(at: &Consistent) -> impl Iterator<Item = TableOp> {
     let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
     let conf_state = at.conf_state.clone().map(|conf| TableOp::put(Table::Meta, CONF_STATE, conf));
@@ -337,7 +345,8 @@ impl Table {
     }
 }
 
-/// The size of a row on disk in bytes: key, tag and checksum, record, and the leaf's entry.
+/// The size of a row on disk in bytes: key, tag and checksum, a record of `record` bytes, and 4 bytes for the
+/// row's end offset in its redb page.
 pub(crate) fn row_bytes(record: usize) -> u64 {
     (size_of::<RowKey>() + ROW_PREFIX + record + 4) as u64
 }

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use crate::tables::{Row, RowKey, row_key};
 
-/// Tombstones at consecutive sub revisions of one main revision. Their records may be produced on demand, and
-/// that must take no lock that a caller of the backend may hold.
+/// Tombstones (rows that record a deletion) at consecutive sub revisions of one main revision. An
+/// implementation may produce the records on demand, but must not take a lock for that which a caller of the
+/// backend may hold.
 pub trait Tombstones: Send + Sync {
     /// The number of rows, which is never 0.
     fn count(&self) -> usize;

@@ -9,7 +9,8 @@ use std::fs::File;
 use std::io;
 
 impl Target<'_> {
-    /// A target that writes the new state to `file`, which must be empty and have no name.
+    /// A target (the place to which a new store is written) in `file`, which must be empty and have no name.
+    /// No later start opens the file, so its `install` step does nothing.
     ///
     /// # Errors
     /// The file cannot be used.

@@ -14,7 +14,7 @@
 //! and snapshots include both.
 //!
 //! Bytes that no longer belong to a row are *dead*. A block is removed once all its bytes are dead. Until
-//! then the table `dead_values` counts its dead bytes. Repacking (`removal.rs`) limits their total.
+//! then the table `dead_values` counts its dead bytes. `removal.rs` keeps the total of dead bytes bounded.
 //!
 //! Invariant: every block but the last is full.
 
@@ -33,9 +33,11 @@ pub(crate) const DEAD_VALUES: TableDefinition<'static, u64, u32> = TableDefiniti
 
 /// The size of a block in bytes. With the 16 bytes that redb adds, it is two pages.
 pub(crate) const BLOCK: usize = BLOCK_PAGE - 16;
+/// The bytes that a full block occupies in redb's file.
 pub(crate) const BLOCK_PAGE: usize = 2 * 4096;
 
-/// The bytes of the blocks that are written together. Inserting a single block rewrites the page above it.
+/// The number of bytes that an [`Appender`] collects before it writes them. Blocks are written together,
+/// because each separate insertion would rewrite the branch page above the block in redb's tree.
 const BATCH: usize = 32 * BLOCK;
 
 /// The position of a row's value in the stream.
@@ -75,7 +77,8 @@ impl Span {
     }
 }
 
-/// The position of the value field in an encoded `KeyValue`, with tag and length; `None` for other bytes.
+/// The position of the value field in an encoded `KeyValue`, including the field's tag and length. `None` if
+/// `record` is malformed or has no value field.
 pub(crate) fn value_field(record: &[u8]) -> Option<Range<usize>> {
     // The protobuf tag of field 5, `value`, with wire type 2 (length-delimited). Wire type 0 is a varint.
     const VALUE: u8 = 5 << 3 | 2;
@@ -107,7 +110,7 @@ pub(crate) struct Appender<'t> {
     table: Table<'t, u64, &'static [u8]>,
     /// The number of the block at which `open` begins.
     block: u64,
-    /// The end of the stream, which is not yet written.
+    /// The last bytes of the stream, from the start of `block` on, which wait to be written.
     open: Vec<u8>,
 }
 

@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 /// The durable part: one redb read transaction with the table of rows open.
 ///
-/// It pins the pages of its commit. The published one lives until the next flush, which delays the reuse of
-/// freed pages by one flush.
+/// It pins the pages of its commit. The `Durable` of the published snapshot lives until the next flush, so
+/// the reuse of freed pages is delayed by one flush.
 pub(crate) struct Durable {
     // The order matters: tables and transactions must be dropped before the database.
     pub(crate) rows: ReadOnlyTable<&'static RowKey, &'static [u8]>,
@@ -86,7 +86,7 @@ impl Durable {
 /// Reads the whole records of stored rows.
 pub(crate) struct RowReader<'t> {
     durable: &'t Durable,
-    /// The last compressed value.
+    /// The buffer into which a compressed value is read before it is decompressed.
     frame: Vec<u8>,
     direct: DirectReader,
     values: values::Reader<'t, ReadOnlyTable<u64, &'static [u8]>>,
@@ -127,13 +127,15 @@ impl RowReader<'_> {
             }
             Stored::Apart { rest, field, checksum, at } => (rest, field, checksum, at),
         };
+        // `rest` is the record without its value field, and `at` is the offset at which that field belongs.
         // Test builds count units of work, to check the cost of requests.
         planted::work::count(into.len() / 100);
         let value_end = at + field.length as usize;
         into[..at].copy_from_slice(&rest[..at]);
         into[value_end..].copy_from_slice(&rest[at..]);
         let value = &mut into[at..value_end];
-        // The direct read is tried first. If its value is wrong, the read through redb reports the damage.
+        // The value is first read directly from the file, without redb. If that read fails or the checksum
+        // differs, the value is read again through redb, and only a second failure counts as damage.
         for is_direct in [true, false] {
             if self.copy_value(field, is_direct, value)? && crc32c::crc32c(value) == checksum {
                 return Ok(());
@@ -161,7 +163,7 @@ impl RowReader<'_> {
         decompressor.decompress(transaction, dictionary, &self.frame, into)
     }
 
-    /// Appends a value as it is stored.
+    /// Appends the stored bytes of a long value to `into`, without decompressing them.
     pub(crate) fn read_span(&mut self, span: values::Span, into: &mut Vec<u8>) -> Result<(), Error> {
         self.values.read(span, into)
     }
@@ -169,8 +171,9 @@ impl RowReader<'_> {
     /// As [`RowReader::record`], in an allocation of its own.
     pub(crate) fn row(&mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
         let (tombstone, record) = self.record(key, stored)?;
-        // A record that is stored whole is shorter than its encoded row, and is copied. A longer one was
-        // assembled in `record_buffer`, which is taken instead of copied.
+        // A record that is stored whole is shorter than its encoded row, and is copied. A record that is not
+        // shorter has its value stored apart, and was assembled in `record_buffer`, which is taken instead of
+        // copied.
         let copy = (record.len() < stored.len()).then(|| Bytes::copy_from_slice(record));
         Ok(Row { tombstone, record: copy.unwrap_or_else(|| std::mem::take(&mut self.record_buffer).into()) })
     }
@@ -209,7 +212,7 @@ impl<'a> FoundRecord<'a, '_> {
 /// The state of the store that readers see.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
-    /// Newest first: the young generation, which is still growing, then the frozen ones.
+    /// Newest first. Only the first generation still gets new rows.
     pub(crate) generations: Vec<Arc<Generation>>,
     pub(crate) durable: Arc<Durable>,
 }
@@ -525,7 +528,8 @@ impl View {
         self.health.guard_read(|| self.snapshot.scan_heads(range, visit))
     }
 
-    /// etcd's CRC-32C over those rows in `from..to` that `is_included` accepts. It is called in their order.
+    /// etcd's CRC-32C over those rows in `from..to` that `is_included` accepts. `is_included` is called in
+    /// the order of the rows.
     ///
     /// # Errors
     /// If the disk fails.
@@ -573,9 +577,9 @@ impl View {
         let Some(ends) = self.health.guard_read(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
         let first = u128_of(ends.start());
         let last = u128_of(ends.end()) + 1;
-        // After a restore, the last row is a billion revisions above all others, and an even split would put
-        // all of those into one range. So the ranges are computed up to the second last row, and the final
-        // one is extended.
+        // After a restore that has raised the revision, the last row is a billion revisions above all others,
+        // and an even split would put all the other rows into one range. So the ranges are computed up to the
+        // second last row, and the final one is extended.
         let previous = || {
             let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();
             Ok(row.map_err(failed)?.map(|(key, _)| u128_of(key.value()) + 1))

@@ -16,7 +16,8 @@ type Syncing = Option<Task<()>>;
 /// The commits that are not durable yet. After a failure, every call fails, since their pages are lost.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBehind {
-    /// The pages that are being written, and their thread, which returns the thread of the latest sync.
+    /// The pages that are being written, and the thread that writes them. That thread takes over `syncing`,
+    /// and returns its new value.
     writing: Option<(Arc<HeldPages>, Task<Syncing>)>,
     syncing: Syncing,
     failure: Option<Arc<io::Error>>,
@@ -48,7 +49,7 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// Whether the file may lack some of these bytes.
+    /// Whether some of these bytes are in pages that are still being written, so that the file may lack them.
     pub(crate) fn is_writing(&self, offset: u64, length: usize) -> bool {
         self.writing.as_ref().is_some_and(|(pages, _)| pages.overlapping(offset, length).is_some())
     }
@@ -67,8 +68,8 @@ impl WriteBehind {
         self.check(synced)
     }
 
-    /// Returns `result`, unless this or an earlier operation has failed. Then it records and returns the
-    /// first failure.
+    /// Returns `result` if no operation has failed so far, including the one that produced `result`.
+    /// Otherwise it returns the first failure, which it records.
     fn check<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
         let first = match (result, &self.failure) {
             (Ok(done), None) => return Ok(done),

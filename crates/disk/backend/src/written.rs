@@ -10,9 +10,9 @@ pub(crate) enum Cause {
     Flush,
     /// The removal of compacted rows, and what was flushed together with it.
     Compaction,
-    /// A copy without free space.
+    /// The copy of the live data that a defragmentation writes.
     Defragment,
-    /// The state of another member.
+    /// A snapshot that is received from another member.
     Snapshot,
 }
 
@@ -24,6 +24,7 @@ const CAUSES: [(Cause, &str); 4] = [
     (Cause::Snapshot, "snapshot"),
 ];
 
+/// The bytes that were written, with one counter for each [`Cause`].
 #[derive(Debug, Default)]
 pub(crate) struct Written([AtomicU64; CAUSES.len()]);
 
@@ -32,7 +33,9 @@ impl Written {
         self.0[cause as usize].fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// When the result is dropped, adds the bytes that were written to another file, as counted in `file`.
+    /// Counts the writes to a file other than the store's own, such as a defragmentation's copy. `file` is
+    /// that file's counter of written bytes. Its value is added to `cause` when the returned guard is
+    /// dropped.
     pub(crate) fn count(&self, cause: Cause, file: Arc<AtomicU64>) -> impl Sized + use<'_> {
         CountOnDrop { of: self, cause, file }
     }

@@ -1,8 +1,8 @@
 //! The SHA-256 at the end of a stored snapshot.
 //!
-//! `etcdctl snapshot save` appends the SHA-256 of the database to its file. Page sizes are powers of two, so
-//! a file has a digest if its length is 32 above a multiple of 512, and none if it is a multiple of 512.
-//! Snapshots between members have none.
+//! `etcdctl snapshot save` appends the SHA-256 of the database to its file. Every page size is a multiple of
+//! 512 bytes, so a file has a digest if its length is 32 above a multiple of 512, and none if it is a
+//! multiple of 512. Snapshots between members have none.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
@@ -43,7 +43,8 @@ pub fn is_present(length: u64) -> bool {
     length % 512 == LENGTH as u64
 }
 
-/// Whether a file of `length` bytes has nothing behind its pages.
+/// Whether a file of `length` bytes ends with its last page. A file with a partial digest is neither this nor
+/// [`is_present`].
 #[must_use]
 pub fn is_absent(length: u64) -> bool {
     length.is_multiple_of(512)
@@ -82,7 +83,7 @@ pub fn append<F: Read + Write + Seek>(file: &mut F) -> Result<[u8; LENGTH], Erro
     Ok(digest)
 }
 
-/// The SHA-256 of the first `size` bytes. The file is positioned right behind them afterwards.
+/// The SHA-256 of the first `size` bytes. Afterwards the file's position is `size`.
 ///
 /// # Errors
 /// [`Error::Io`], also if the file is shorter.

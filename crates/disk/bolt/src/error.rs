@@ -6,7 +6,7 @@ use std::io;
 /// Why a database file could not be read or written.
 #[derive(Debug)]
 pub enum Error {
-    /// The file or the sink failed.
+    /// Reading the input or writing the output failed.
     Io(io::Error),
     /// Neither of the first two pages is a valid meta page of a bbolt database.
     NotADatabase(&'static str),
@@ -43,7 +43,7 @@ pub enum Error {
     Mismatch {
         /// The digest in the file.
         stored: [u8; 32],
-        /// The digest of the database.
+        /// The digest that was computed from the database's bytes.
         found: [u8; 32],
     },
 }

@@ -31,9 +31,10 @@
 //!
 //! Pages 0 and 1 are meta pages. After the header they contain: magic `0xED0CDAED`, version 2, page size,
 //! flags (each u32); the root bucket (page, sequence), the free list's page, the number of pages in use, the
-//! transaction's id (each u64) and an FNV-64a hash of these fields. The valid one with the higher transaction
-//! id is used. The root bucket contains the other buckets: their value is (root page, sequence), or for a
-//! small bucket (0, sequence) and its only leaf, *inline*.
+//! transaction's id (each u64) and an FNV-64a hash of these fields. The valid meta page with the higher
+//! transaction id is used. The root bucket has one entry for each other bucket, whose value is (root page,
+//! sequence). The sequence is bbolt's counter of that bucket. A small bucket is stored *inline*: its value is
+//! (0, sequence), followed by its only leaf page.
 //!
 //! Other pages have no checksum. So a file from `etcdctl snapshot save` ends with a SHA-256 of the whole
 //! database: see [`digest`].

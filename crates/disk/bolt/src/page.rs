@@ -18,7 +18,8 @@ pub(crate) const IS_BUCKET: u32 = 1;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// The value for a free list that was not stored, as etcd configures it.
+/// The value of [`Meta::free_list`] in a file without a stored free list. etcd configures bbolt not to store
+/// one.
 pub(crate) const NO_FREE_LIST: u64 = u64::MAX;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
@@ -76,8 +77,9 @@ pub(crate) struct Meta {
     pub(crate) page_size: u32,
     /// The root bucket's page.
     pub(crate) root: u64,
+    /// The free list's page, or [`NO_FREE_LIST`].
     pub(crate) free_list: u64,
-    /// The number of pages in use, above all page ids.
+    /// The number of pages in use. Every page id is less than this number.
     pub(crate) pages: u64,
     pub(crate) transaction: u64,
 }

@@ -21,14 +21,16 @@ const SHARED_PAGE: usize = 1 << 20;
 
 /// Reads a file of [`Writer`](crate::Writer) without seeking. Files of etcd need a [`Reader`].
 ///
-/// The pairs of each bucket are visited in order, as `(bucket, key, value)`, but the buckets are not. Damage
-/// causes no panic, but only a checksum of the file detects all of it.
+/// The callback `visit` gets each pair as `(bucket, key, value)`. The pairs of one bucket come in key order,
+/// but the buckets do not come in the order of their names. Damage causes no panic, but only a checksum of
+/// the file detects all damage.
 ///
 /// Memory use: the largest page, and all buckets except [`REVISIONS`].
 #[derive(Debug, Default)]
 pub struct Scan {
     /// The beginning of an incomplete page.
     waiting: Vec<u8>,
+    /// The last key of [`REVISIONS`] that was visited; empty before the first.
     last_revision: Vec<u8>,
     /// The pages that do not belong to [`REVISIONS`].
     others: Sparse,
@@ -64,7 +66,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Visits the remaining pairs.
+    /// Visits the pairs of the buckets that [`Scan::add`] has not visited.
     ///
     /// # Errors
     /// Those of [`Reader`], or the error of `visit`.
@@ -141,7 +143,8 @@ fn is_revision(key: &[u8]) -> bool {
     matches!(key.get(8..), Some([b'_', 0, 0, 0, _, _, _, _, _] | [b'_', 0, 0, 0, _, _, _, _, _, b't']))
 }
 
-/// A file of which only some pages are kept. The others read as zeros.
+/// A file of which only some pages are kept, each under its byte offset. The others read as zeros. `at` is
+/// the read position.
 #[derive(Debug, Default)]
 struct Sparse {
     pages: BTreeMap<u64, Vec<u8>>,

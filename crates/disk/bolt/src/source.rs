@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 #[derive(Debug)]
 pub(crate) struct Source<F> {
     file: BufReader<F>,
-    /// The current position. `None` after a failure.
+    /// The current position. `None` before the first read, and after a failed one.
     at: Option<u64>,
     length: u64,
 }

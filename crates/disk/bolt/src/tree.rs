@@ -42,8 +42,8 @@ impl Tree {
         if key <= &self.last_key[..] {
             return Err(Error::OutOfOrder { before: self.last_key.clone(), given: key.to_vec() });
         }
-        let most = if value.len() > SHORT { LONG_LEAF } else { PAGE };
-        if !self.leaf.is_empty() && self.leaf.size() + ELEMENT + key.len() + value.len() > most {
+        let max_leaf_size = if value.len() > SHORT { LONG_LEAF } else { PAGE };
+        if !self.leaf.is_empty() && self.leaf.size() + ELEMENT + key.len() + value.len() > max_leaf_size {
             self.write_leaf(pages)?;
         }
         self.leaf.push(flags, key, value);
@@ -163,8 +163,9 @@ impl Leaf {
     }
 }
 
-/// One level of branch pages. The second last page is kept until the last one has two children, because bbolt
-/// does not allow a branch with a single child.
+/// One level of branch pages. bbolt does not allow a branch with a single child. So the full page `previous`
+/// stays unwritten until `current` is full too: if the level ends with a single child in `current`,
+/// `previous` can still give up a child.
 #[derive(Debug, Default)]
 struct Level {
     previous: Option<Branch>,
@@ -172,7 +173,8 @@ struct Level {
 }
 
 impl Level {
-    /// Adds a child. Returns the page that this completes, if any.
+    /// Adds a child. If the child begins a new page, returns the former `previous` page, if any, which can
+    /// now be written.
     fn add(&mut self, key: &[u8], page: u64) -> Option<Branch> {
         let mut full = None;
         if self.current.children.len() >= 2 && self.current.size() + ELEMENT + key.len() > PAGE {
@@ -197,7 +199,8 @@ impl Level {
             current.push(&last_key, last_page);
             return (previous, Some(current));
         }
-        // Three children whose keys do not fit into one page: a page with overflow.
+        // `previous` has only two children and can spare none. So all three go into one page, which then has
+        // an overflow.
         let (key, page) = current.pop();
         previous.push(&key, page);
         (previous, None)

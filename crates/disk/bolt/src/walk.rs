@@ -70,9 +70,12 @@ struct Leaf {
     at: u64,
     /// The offset of the leaf's end in the file.
     end: u64,
+    /// The leaf's elements of 16 bytes each, without their keys and values.
     elements: Vec<u8>,
+    /// The index of the next element to return.
     next: usize,
-    /// The end of the last element's bytes, before which the next one's must not begin.
+    /// The file offset at which the previous element's value ends. The next element's key must not begin
+    /// before this offset.
     used: u64,
 }
 
@@ -160,11 +163,11 @@ impl Walk {
         if u64::from(header.overflow) >= self.pages - page {
             return damaged("the overflow pages extend past the end of the file");
         }
-        let taken = u64::from(header.overflow) + 1;
-        if !self.mark(page, taken) {
+        let page_count = u64::from(header.overflow) + 1;
+        if !self.mark(page, page_count) {
             return damaged("the page is referenced twice");
         }
-        let size = taken * self.page_size;
+        let size = page_count * self.page_size;
         match header.flags {
             LEAF => {
                 self.leaf = Some(Leaf::read(source, page, at, size, header.count)?);
@@ -276,8 +279,8 @@ impl Leaf {
         let begin = self.at + (HEADER + offset) as u64 + u64::from(position);
         let value_at = begin + u64::from(key_length);
         let end = value_at + u64::from(value_length);
-        // bbolt writes keys and values in the order of their elements. Checking this ensures that a page
-        // does not return more bytes than it has.
+        // bbolt writes keys and values in the order of their elements. Checking that order rules out
+        // overlapping elements, with which a damaged page could yield more bytes than it has.
         if begin < self.used || end > self.end {
             return damaged("a key or value extends outside its page");
         }

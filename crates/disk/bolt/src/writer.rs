@@ -15,10 +15,10 @@ pub const MAX_VALUE: usize = (1 << 31) - 2;
 
 /// Maximum size of a bucket that is stored inline, in bytes, as in bbolt.
 const INLINE: usize = PAGE / 4;
-/// The bytes that are written to a file together.
+/// The size of the write buffer for a file, in bytes.
 const FILE_BUFFER: usize = 64 * 1024;
-/// The id of the transaction that wrote the file. It is even, so that the next one overwrites the other meta
-/// page.
+/// The id of the transaction that wrote the file, which is in meta page 0. bbolt writes even ids to page 0
+/// and odd ids to page 1. This id is even, so that bbolt's next transaction overwrites the older meta page.
 const TRANSACTION: u64 = 2;
 
 /// Writes a database from sorted pairs: buckets in ascending order of their names, and unique keys in

@@ -15,7 +15,7 @@ pub struct Listing {
     pub root: Vec<String>,
     /// The names in `member`. The database's name is left out if it is a dangling symbolic link.
     pub member: Vec<String>,
-    /// The names in `member/snap`, without a `db` that is empty or Cairn's.
+    /// The names in `member/snap`. The name `db` is left out if that file is empty or is a database of Cairn.
     pub snapshots: Vec<String>,
     /// The names in `member/wal`.
     pub default_wal: Vec<String>,
@@ -24,7 +24,8 @@ pub struct Listing {
     /// A restore has a working directory in or beside the data directory.
     pub has_restore: bool,
     /// The database has applied entries. Only a starting server opens the database to check this, and only if
-    /// the names do not show whether a member has run.
+    /// the names do not show whether a member has run. [`DataDir::listing`] assumes it if only the hard link
+    /// `snap/db` is left.
     pub has_applied: bool,
 }
 
@@ -53,7 +54,8 @@ pub enum Data {
 pub struct Contents {
     /// The database and the WAL.
     pub data: Data,
-    /// A member has run here or was restored here. Without that, a separate WAL may be another directory's.
+    /// A member has run here or was restored here. If this is false, a WAL in a separate `--wal-dir` may
+    /// belong to another data directory.
     pub was_used: bool,
     /// A repair or a conversion has begun, and may have moved the member's files aside.
     pub is_being_replaced: bool,
@@ -74,7 +76,7 @@ pub struct Contents {
 pub enum Presence {
     /// Nothing there belongs to a member.
     None,
-    /// A database without entries is there, and a separate WAL that may belong to another place.
+    /// A database without entries is there, and a separate WAL that may belong to another data directory.
     Possible,
     /// A restore has yet to put a member there.
     Restoring,
@@ -92,16 +94,16 @@ impl Listing {
 
     /// Decides what the directory holds.
     pub fn contents(&self) -> Contents {
-        // A member writes its directory IDs at its first start, and a replica writes its own record. A
-        // restore writes the log ID before any start.
+        // At its first start, a member writes the state file `DirectoryIds`, and a replica the state file
+        // `Replica`. A restore writes the state file `LogId` before any start.
         let has_record = self.has(StateFile::DirectoryIds) || self.has(StateFile::Replica);
         let has_run = has_record || self.has_applied || has_segments(&self.default_wal);
         let is_restored = self.has(StateFile::LogId) && !has_record;
         let data = match (contains(&self.member, crate::DATABASE), has_segments(&self.wal)) {
             (false, _) if contains(&self.snapshots, crate::ETCD_DATABASE) => Data::Etcd,
             (true, true) => Data::Complete,
-            // With a separate WAL, etcd has only `snap` in `member`. So `snap` without a database shows a
-            // loss.
+            // With a separate WAL, etcd has only `snap` in `member`. So `snap` without a database shows that
+            // the database is lost.
             (false, true) if has_run || contains(&self.member, "snap") => Data::LostDatabase,
             (false, true) => Data::OnlyWal,
             (_, false) if has_run => Data::LostWal,
@@ -165,8 +167,8 @@ impl DataDir {
             default_wal: self.list(&self.member.join("wal"))?,
             wal: self.list(&self.wal)?,
             has_restore: self.unfinished_restore().is_some(),
-            // If only the hard link `snap/db` is left, it may be the last copy of the data, so no new member
-            // must start here.
+            // If only the hard link `snap/db` is left, it may be the last copy of the data, so a new member
+            // must not start here.
             has_applied: !self.has_database() && self.has_db_hard_link(),
         })
     }

@@ -21,8 +21,9 @@ pub enum DbHardLink {
     Missing,
     /// A hard link to the member's database.
     Linked,
-    /// Something without data of its own: an empty file, a symbolic link, a copy of the database as `cp -r`
-    /// makes of a hard link, or the file that was about to replace the database at a crash.
+    /// Something that has no data of its own. It is an empty file, a symbolic link, an identical copy of the
+    /// database (`cp -r` turns the hard link into one), or a link to the file that was about to replace the
+    /// database at a crash.
     StandIn,
     /// Another database of Cairn, or another state of this one.
     OtherDatabase,
@@ -46,13 +47,14 @@ impl DataDir {
         Ok(match start {
             Some(bytes) if bytes.is_empty() => DbHardLink::StandIn,
             Some(bytes) if bytes.starts_with(b"redb") => {
-                // A new database file, as of a defragmentation, gets the hard link just before it replaces
-                // the old one.
-                let is_successor = |other: &String| {
+                // A new database file, such as the copy that a defragmentation writes, gets the hard link
+                // just before it replaces the old file. After a crash in between, the link points to that new
+                // file.
+                let is_linked_new_file = |other: &String| {
                     other.starts_with(DATABASE) && self.fs.is_same_file(&name, &self.member.join(other))
                 };
                 let is_copy = header(&self.database())? == Some(bytes);
-                match !is_file || is_copy || self.list(&self.member)?.iter().any(is_successor) {
+                match !is_file || is_copy || self.list(&self.member)?.iter().any(is_linked_new_file) {
                     true => DbHardLink::StandIn,
                     false => DbHardLink::OtherDatabase,
                 }
@@ -105,8 +107,11 @@ impl DataDir {
     /// directory. The database moves last, so after a crash the next start still finds it, and repeats these
     /// steps.
     pub fn set_database_aside(&self, time: &str) -> Result<PathBuf, Error> {
+        // `kept` returns the paths to which a repair moves the old files, and `free_name` appends a number if
+        // the name is taken.
         let aside = self.free_name(&self.kept(&Replacement::Repair(time.to_owned())).member)?;
         self.create_dir(&aside)?;
+        // The new directory gets the same owner as `member`.
         self.own_as(&self.member, &aside)?;
         self.sync(&self.root)?;
         let state = self.state()?;
@@ -125,7 +130,7 @@ impl DataDir {
         let remove_new = || found(self.fs.remove(&new)).map_err(Error::io("remove", &new));
         remove_new()?;
         let linked = self.fs.hard_link(&self.resolve(file)?, &new).and_then(|()| self.fs.rename(&new, name));
-        // If both names are links to the same file, the rename succeeds and leaves both.
+        // If `name` was already a link to the same file, the rename succeeds without removing `new`.
         remove_new()?;
         linked.map_err(Error::io("create the hard link", name))?;
         self.sync_parent(name)

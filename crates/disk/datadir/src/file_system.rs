@@ -37,8 +37,8 @@ pub trait FileSystem: Disk {
         let mut start = Vec::new();
         self.open_to_read(path)?.take(length as u64).read_to_end(&mut start).map(|_| start)
     }
-    /// Creates a file that only its owner can read, and checks that the disk has room for `bytes`. Writes to
-    /// the file fail before the disk is full.
+    /// Creates a file that only its owner can read, and checks that the disk has room for `bytes`. A later
+    /// write to the file fails if it would leave the disk nearly full.
     fn create_large(&self, path: &Path, bytes: u64) -> io::Result<Box<dyn LargeFile>>;
     /// Fails if the disk of `dir` has less free space than a member needs for its next writes.
     fn check_reserve(&self, _dir: &Path) -> io::Result<()> {
@@ -70,8 +70,8 @@ pub trait FileSystem: Disk {
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()>;
     /// Removes a directory with its contents.
     fn remove_all(&self, dir: &Path) -> io::Result<()>;
-    /// Copies a file, a link or a directory without its contents, with its mode and owner. A file's data are
-    /// synced.
+    /// Copies a file, a link or a directory, with its mode and owner. A file's data are copied and synced; a
+    /// directory is copied without its entries.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service
     /// that runs as another user.
@@ -274,7 +274,7 @@ impl Disk for Local {
     }
 }
 
-/// Locks a directory, without syncing it.
+/// Holds the lock on a directory, and skips the syncs of that directory.
 struct UnsyncedGuard(#[expect(dead_code, reason = "kept for as long as the lock lasts")] Box<dyn Guard>);
 
 impl Guard for UnsyncedGuard {}

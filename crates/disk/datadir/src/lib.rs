@@ -9,15 +9,15 @@
 //! DATA/member/cairn.redb    the database
 //! DATA/member/wal/          the WAL, unless --wal-dir or a link puts it elsewhere
 //! DATA/member/snap/         snapshots in transfer
-//! DATA/member/snap/db       a hard link to the database, for members that scripts for etcd manage
+//! DATA/member/snap/db       a hard link to the database, for scripts that expect etcd's file there
 //! DATA/member/NAME          the state files
 //! ```
 //!
 //! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`,
 //! except by a [`Replacement`] of it or a restore. [`Listing::contents`] decides what a directory holds.
 //!
-//! One checksummed superblock would be simpler than separate files, but the last release must be able to open
-//! the directory after a rollback. So the names and encodings are those of that release.
+//! One checksummed superblock would be simpler than separate files, but Cairn's previous release must be able
+//! to open the directory after a rollback. So the names and encodings are those of that release.
 //!
 //! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
 //!
@@ -65,8 +65,9 @@ pub use state::{
     Peers, Raise, Role, RoleKind, Standbys,
 };
 
-/// The name of Cairn's database in `member`, and of etcd's in `member/snap`.
+/// The name of Cairn's database in `member`.
 const DATABASE: &str = "cairn.redb";
+/// The name of etcd's database in `member/snap`.
 const ETCD_DATABASE: &str = "db";
 
 /// The reason why an operation on a data directory failed.
@@ -181,7 +182,8 @@ impl DataDir {
         matches!(self.log_position(&self.database()), Ok(Some(position)) if position.index > 0)
     }
 
-    /// Returns this data directory with `member` in place of its usual subdirectory, and the WAL inside it.
+    /// Returns a copy that uses the given path in place of `DATA/member`, and has its WAL in `wal` below that
+    /// path.
     #[must_use]
     pub fn with_member(&self, member: PathBuf) -> DataDir {
         DataDir { wal: member.join("wal"), member, ..self.clone() }
@@ -241,11 +243,13 @@ impl DataDir {
     /// an unmounted disk are a missing WAL directory outside `member`, or a broken link. A bare mount point
     /// cannot be distinguished from an emptied directory.
     pub fn is_wal_removed(&self) -> Result<bool, Error> {
-        // The WAL's place is reachable if its directory exists, or if it belongs inside `member` and is
-        // simply absent.
-        let is_inside = self.wal.starts_with(&self.member) && !self.exists(&self.wal)?;
-        let is_present = is_inside || self.size(&self.wal)?.is_some() || planted::is("unmounted-wal-empties");
-        Ok(is_present && !self.has_segments(&self.wal)? && !self.has_segments(&self.member.join("wal"))?)
+        // The WAL's disk counts as mounted in two cases: the WAL directory exists, or its path is inside
+        // `member` and nothing is there, not even a broken link.
+        let is_absent_inside_member = self.wal.starts_with(&self.member) && !self.exists(&self.wal)?;
+        let is_mounted = is_absent_inside_member
+            || self.size(&self.wal)?.is_some()
+            || planted::is("unmounted-wal-empties");
+        Ok(is_mounted && !self.has_segments(&self.wal)? && !self.has_segments(&self.member.join("wal"))?)
     }
 
     /// True if Cairn's database exists, and its directory can be read.
@@ -330,8 +334,8 @@ impl DataDir {
 
     /// The size of the file at `path`, following links: 0 for a directory, and `None` if nothing is there.
     fn size(&self, path: &Path) -> Result<Option<u64>, Error> {
-        // Only a link is resolved: below /proc/PID/root, the resolved path would name a file of another mount
-        // namespace.
+        // The path is resolved only if it is itself a link. Resolving a path below /proc/PID/root would drop
+        // that prefix, and the result would name a file of another mount namespace.
         let kind = match self.kind(path)? {
             Some(Kind::Link(_)) => self.kind(&self.resolve(path)?)?,
             kind => kind,
@@ -351,7 +355,8 @@ impl DataDir {
         self.fs.create_dir(dir).map_err(Error::io("create", dir))
     }
 
-    /// Renames durably. A crash could otherwise keep a later change of names and lose this one.
+    /// Renames durably. Without the syncs, a crash could lose this rename although a later change of the
+    /// directory survives.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
         self.fs.rename(from, to).map_err(Error::io("rename", from))?;
         self.sync_parent(to)?;

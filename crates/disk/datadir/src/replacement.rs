@@ -1,5 +1,8 @@
 //! Replaces `member` with a directory that was built beside it, and keeps the old files.
 //!
+//! The table shows where the old and the new directory are after each step. `.NAME` stands for
+//! [`Replacement::building`].
+//!
 //! | step | `DATA/member` | `DATA/.NAME` | `DATA/.NAME.aside` | after a crash, [`DataDir::recover`] |
 //! |---|---|---|---|---|
 //! | build and sync | old | new | | removes the new one |
@@ -13,8 +16,8 @@
 //! committed. overlayfs cannot rename a directory of a lower layer, such as one that is part of an image: the
 //! old directory is copied then, and removed once the copy is complete.
 //!
-//! A WAL outside of `member` may be a volume, which cannot be renamed. Its files are moved instead, through a
-//! subdirectory.
+//! A WAL outside of `member` may be a volume, which cannot be renamed. Such a WAL is called *separate*. Its
+//! files are moved instead, through a subdirectory of it, the *staging directory*.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -138,7 +141,7 @@ impl Staged {
     /// the new one.
     pub fn commit(self) -> Result<Kept, Error> {
         let Steps { dir, why, building, .. } = &self.steps;
-        // The new files get the owner of this directory.
+        // The new files get the same owner as the directory `model`.
         let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
         for new in self.steps.wal_staging()?.iter().chain([building]) {
             dir.own_as(model, new)?;
@@ -171,8 +174,8 @@ impl DataDir {
     /// `member/wal`, and, except in a conversion, the deployment settings in the state files
     /// ([`crate::MemberState::into_empty`]).
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
-        // The mount would move away with the old `member`, and cover the new WAL with the old one after the
-        // next boot.
+        // A WAL disk that is mounted inside `member` is refused. The mount would move away with the old
+        // `member`, and the next boot would mount the old WAL over the new one.
         if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
             let why = "the WAL's disk is mounted inside this directory. Mount that disk elsewhere, and pass \
                        its path as --wal-dir";
@@ -213,8 +216,8 @@ impl DataDir {
         }
         match self.separate_wal()? {
             Some(wal) if *why != Replacement::Create && self.exists(&wal)? => {
-                // A recovery finds the WAL's staging directory through the new `member`, so that name must be
-                // durable first.
+                // After a crash, `recover` finds the WAL's staging directory through the name of the
+                // directory under construction, so that name must be durable first.
                 self.sync(&self.root)?;
                 let staging = wal.join(why.building_wal());
                 new.wal = staging.join("wal");
@@ -258,8 +261,8 @@ impl DataDir {
         Kept { member: above.join(why.kept()), wal: is_separate.then(|| self.wal.join(why.kept_wal())) }
     }
 
-    /// True if this replacement has moved any of the old files, so that the member must not start with the
-    /// rest.
+    /// True if this replacement has moved any of the old files. The member must then not start with the old
+    /// files that remain.
     pub fn has_committed(&self, why: &Replacement) -> Result<bool, Error> {
         let Kept { member, wal } = self.kept(why);
         // Earlier releases move the WAL of a repair first.
@@ -305,6 +308,7 @@ impl DataDir {
     /// True if Cairn leaves files of this name beside `member`, and a start would not mistake them for a
     /// member.
     pub fn is_leftover(name: &str) -> bool {
+        // The state file that records a repair in progress.
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
             || name == Replacement::Create.building()
@@ -447,8 +451,9 @@ impl Steps {
             // and its files move into place.
             let [new, old, ready] = ["wal", "old", "ready"].map(|name| staging.join(name));
             dir.sync(&staging)?;
-            // As long as `new` exists, all files in the WAL's directory belong to the old WAL. In a
-            // conversion, earlier releases empty `new` without renaming it.
+            // As long as `new` exists, all files in the WAL's directory belong to the old WAL. The exception
+            // is a conversion by an earlier release, which moves the new files out of `new` without renaming
+            // it. So in a conversion, `new` counts only while it has segments.
             if dir.exists(&new)? && (!self.why.is_conversion() || dir.has_segments(&new)?) {
                 dir.create_dir(&old)?;
                 dir.sync(&staging)?;

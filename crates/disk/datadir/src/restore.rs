@@ -1,17 +1,22 @@
 //! Puts a restored member into a data directory that has none.
 //!
 //! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A
-//! WAL that is outside of the data directory, or on a disk within it, is built in the same way in or beside
-//! its own directory.
+//! WAL that is outside of the data directory, or on another disk that is mounted within the data directory,
+//! is built in the same way in or beside the WAL's own directory. These temporary directories are the
+//! *working directories* ([`Workspace`]).
 //!
 //! A restore uses and removes only working directories that [a restore has created](DataDir::is_workspace).
-//! If another file has the name, the restore appends `-cairn` to it.
+//! If another file already has the name of a working directory, the restore uses that name with `-cairn`
+//! appended.
+//!
+//! The *commit* is the step from which on a restore is finished after a crash. It is the move of the WAL, or
+//! the move of `member` if the WAL is within `member`.
 //!
 //! | step | after a crash |
 //! |---|---|
 //! | build and sync | no new member starts, until a restore is repeated or the operator removes that directory |
-//! | move the WAL, unless it is within `member`: the commit | [`DataDir::recover`] continues |
-//! | move `member`: the commit otherwise | [`DataDir::recover`] removes the working directories |
+//! | move the WAL, unless it is within `member` | [`DataDir::recover`] continues |
+//! | move `member` | [`DataDir::recover`] removes the working directories |
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -37,8 +42,9 @@ const MARKER: &str = ".cairn-workspace";
 /// The only segment of a restored WAL.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// A locked working directory of a restore. It is removed when dropped. But if an interrupted restore has
-/// left it, it is only emptied, and so keeps a new member from starting until a restore succeeds.
+/// A locked working directory of a restore. Dropping this value removes the directory. But a directory that
+/// an earlier, interrupted restore has left is only emptied, so that it keeps a new member from starting
+/// until a restore succeeds.
 pub struct Workspace {
     /// The data directory that is being restored.
     place: DataDir,
@@ -93,7 +99,8 @@ impl Drop for Workspace {
 /// A restored member under construction.
 pub struct Restoring {
     new: DataDir,
-    /// The present and the final name of the directory that moves before `member`, because it has the WAL.
+    /// The present and the final path of the directory with the WAL, which is moved before `member`. `None`
+    /// if the WAL is within `member`.
     wal: Option<(PathBuf, PathBuf)>,
     /// The working directory for `member`, and then the one for a separate WAL, if any.
     workspaces: Vec<Workspace>,
@@ -164,9 +171,9 @@ impl DataDir {
     /// The working directory of a restore that is running or was interrupted.
     pub fn unfinished_restore(&self) -> Option<PathBuf> {
         let all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
-        // A directory that cannot be read counts, since root may have run the restore for a service's user. A
-        // directory that contains `member` counts even without the marker file, since it may be a restore for
-        // this data directory too.
+        // Two more kinds of directory count as an unfinished restore. One is a directory that cannot be read,
+        // since root may have run the restore for a service's user. The other contains `member` but no marker
+        // file, since that `member` may also have been restored for this data directory.
         all.flatten()
             .filter(|path| self.is_directory(path))
             .find(|path| self.is_workspace(path).unwrap_or(true) || self.is_directory(&path.join("member")))
@@ -210,7 +217,8 @@ impl DataDir {
         self.sync_name(&self.root)?;
         if self.exists(&self.wal)? {
             // Either the data directory or the WAL's directory may be a new mount that belongs to root. The
-            // WAL gets the owner of whichever does not, since that is the service's user.
+            // WAL gets the owner of the first of the two that does not belong to root, since that owner is
+            // the service's user.
             if let Some(model) = [&self.root, &self.wal].into_iter().find(|dir| !self.fs.belongs_to_root(dir))
             {
                 self.own_as(model, &self.resolve(&self.wal)?)?;
@@ -220,7 +228,8 @@ impl DataDir {
             self.sync_name(&self.wal)?;
             self.sync(&self.root)?;
         }
-        // The restored member has the IDs of the former one, and must not continue its repair.
+        // The restored member has the IDs of the member that was here before, but must not continue a repair
+        // of that earlier member.
         self.remove_file(&self.path(StateFile::RepairInProgress))?;
         self.rename(&built.join("member"), &self.member)?;
         self.remove_workspaces();
@@ -301,9 +310,9 @@ impl DataDir {
         missing.into_iter().try_for_each(|dir| self.sync_parent(dir))
     }
 
-    /// Syncs the parent of a directory that a killed restore may have created. Errors are ignored if the
-    /// parent cannot be opened or synced, as on a read-only squashfs root, since the restore cannot have
-    /// created anything there.
+    /// Makes the name of `dir` durable by syncing its parent, since a killed restore may have created `dir`
+    /// without that sync. Errors are ignored if the parent cannot be opened or synced, as on a read-only
+    /// squashfs root, since the restore cannot have created anything there.
     pub(crate) fn sync_name(&self, dir: &Path) -> Result<(), Error> {
         let harmless = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::ReadOnlyFilesystem];
         match self.sync_parent(dir) {

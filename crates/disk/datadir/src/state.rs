@@ -5,7 +5,8 @@
 //! changes it. [`MemberState::permits`] decides what a member in that state may do.
 //!
 //! A change of role constructs a new value from the old one. Each constructor here lists every part of the
-//! state, so a new fact does not compile until each of them has kept or dropped it.
+//! state. So after a field is added, the code does not compile until each constructor keeps or resets that
+//! field.
 
 pub(crate) mod files;
 mod hints;
@@ -50,10 +51,11 @@ pub struct MemberState {
 pub struct Role {
     /// Set for a replica, and for a member that was promoted from one.
     pub replica: Option<ReplicaRecord>,
-    /// The incarnation to which this member's cluster has handed over, and which therefore has all of its
-    /// data.
+    /// Set after a handover: the incarnation of the promoted cluster, which has all data of this member's
+    /// cluster.
     pub handed_over: Option<u64>,
-    /// The `--replica-of` with which a replica has joined its cluster. That flag is ignored afterwards.
+    /// The value of `--replica-of` when this replica became a member of its source cluster. Later starts
+    /// ignore the flag while it has this value.
     pub former_sources: Vec<String>,
 }
 
@@ -122,7 +124,7 @@ pub struct DirectoryIds {
 pub struct Distrust {
     /// The member lacks log entries that it has acknowledged.
     pub has_lost_entries: bool,
-    /// The cluster has gone on without this directory.
+    /// Set if the running cluster does not use this directory's data, with the reason.
     pub outdated: Option<Outdated>,
     /// The member's data differ from those of a majority.
     pub differs_from_majority: bool,
@@ -130,10 +132,10 @@ pub struct Distrust {
     pub removed: Option<u64>,
 }
 
-/// How a cluster has gone on without a directory.
+/// Why a directory's data do not belong to the running cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outdated {
-    /// The directory is an old image of a member of that cluster.
+    /// The directory is an old copy, such as a disk image, of the directory of one of that cluster's members.
     OldImage,
     /// The directory belongs to a second cluster on the same machines. The text explains that to the
     /// operator.
@@ -147,7 +149,7 @@ pub struct Operations {
     running_repair: Option<RepairRecord>,
     /// The repair record while no repair is under way.
     idle_repair: Option<RepairRecord>,
-    /// A forced start has yet to raise the revision.
+    /// Set while a forced start has yet to raise the revision above the revisions of the old cluster.
     pub raise: Option<Raise>,
     /// The last start had `--force-new-cluster`, at these addresses.
     pub forced_at: Option<Addresses>,
@@ -181,7 +183,8 @@ impl Operations {
 /// cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Raise {
-    /// The highest revision that any surviving process has reported, even from another history.
+    /// The highest revision that any surviving member or replica has reported, even one whose log differs
+    /// from this member's.
     pub highest: i64,
     /// The backup timeline (branch of the backup history) that the forced start ends, and the point at which
     /// it does.
@@ -248,8 +251,8 @@ pub struct Deployment {
 }
 
 impl MemberState {
-    /// Moves the record of a finished repair from the data directory into `member`, since releases before
-    /// 0.7.0 always store it in the data directory. Also drops a damaged record in the data directory.
+    /// Releases before 0.7.0 store the repair record beside `member`, even after the repair has finished.
+    /// This moves such a finished record into `member`. It also drops a damaged record beside `member`.
     pub fn tidy_repair_record(&mut self) {
         if let Some(record) = self.operations.running_repair.clone() {
             self.operations.set_repair(record);
@@ -280,8 +283,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a replica that has become the only member of a new cluster. `record` is in its last
-    /// stage.
+    /// The state of a replica that has become the only member of a new cluster. `record` has the stage
+    /// `Promoted`.
     #[must_use]
     pub fn into_promoted(self, record: ReplicaRecord, origin: Origin) -> MemberState {
         let directory_ids = self.identity.directory_ids;
@@ -300,8 +303,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a replica that has joined its cluster with its data, and has the identity of that new
-    /// member.
+    /// The state of a replica that has become a member of its source cluster, and keeps its data.
+    /// `self.identity` is already that of the new member.
     #[must_use]
     pub fn into_joined(self, former_sources: Vec<String>) -> MemberState {
         MemberState {
@@ -315,8 +318,8 @@ impl MemberState {
         }
     }
 
-    /// The state of a member that `--force-new-cluster` has made a cluster of its own. Its log is now that
-    /// cluster's.
+    /// The state of a member that `--force-new-cluster` has made a cluster of its own. The member's log now
+    /// defines that cluster, so the member no longer counts as outdated or as having lost entries.
     #[must_use]
     pub fn into_forced(self) -> MemberState {
         let Distrust { has_lost_entries: _, outdated: _, differs_from_majority, removed } = self.distrust;

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt, fchown};
 use std::path::Path;
 
-/// Names in directories, and the files behind them.
+/// The operations on directories: listing, creating, opening, renaming and removing their files.
 ///
 /// After an error of any method the state of the disk is unknown and the log stops, unless the call only
 /// prepared a file and the error is temporary (`is_temporary`).
@@ -91,6 +91,7 @@ pub(crate) fn is_temporary(error: &io::Error) -> bool {
     ) || matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::Interrupted)
 }
 
+/// Whether a failed read means that the bytes are lost, as with a bad sector.
 pub(crate) use platform::is_data_lost as is_lost;
 
 /// One open file.
@@ -126,8 +127,9 @@ pub trait DiskFile: Send + Sync {
     }
 }
 
-/// If this process runs as root, gives a new file or directory the owner of its parent directory. Root may
-/// start the member of a service that normally runs as another user, who must still be able to open the file.
+/// If this process runs as root, gives a new file or directory the owner of its parent directory. An operator
+/// may start a member as root although it normally runs as a service's user, and that user must still be able
+/// to open the file.
 pub fn own_as_directory(file: &File, path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
@@ -224,8 +226,8 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        // After a failure ext4 keeps the part that it could reserve. That is all the free space, which the
-        // database needs, so it is released.
+        // If the disk has too little space, ext4 fails but keeps the part that it could reserve, which leaves
+        // the disk full. The database needs that space, so the file is cut back to its former length.
         let before = self.metadata()?.len();
         platform::preallocate(self, size).inspect_err(|_| _ = File::set_len(self, before))
     }
@@ -235,8 +237,8 @@ impl DiskFile for File {
     }
 
     fn claim(&self) -> io::Result<()> {
-        // etcd holds a byte-range lock on each of its segments, which conflicts only with locks of the same
-        // kind.
+        // etcd holds a byte-range lock (`fcntl`) on each of its segments. Such a lock does not conflict with
+        // `flock`, so a byte-range lock is taken here too.
         let lock = || rustix::fs::fcntl_lock(self, rustix::fs::FlockOperation::NonBlockingLockExclusive);
         match rustix::io::retry_on_intr(lock) {
             Ok(()) => Ok(()),

@@ -9,7 +9,8 @@ use crate::disk::is_temporary;
 /// A failure of the log. The member stops, unless the failure is temporary ([`WalError::is_temporary`]).
 #[derive(Debug)]
 pub enum WalError {
-    /// A call to the disk failed. The log is poisoned from then on, because the state of the disk is unknown.
+    /// A call to the disk failed. Unless the failure is temporary, the log refuses all later calls with
+    /// [`WalError::Poisoned`], because the state of the disk is unknown.
     Io {
         /// The failed operation, as a verb: "write", "sync", "rename".
         doing: &'static str,

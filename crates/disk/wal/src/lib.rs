@@ -25,12 +25,12 @@
 //! is synced, before anything refers to it.
 //!
 //! # The end of the log
-//! After a crash the last batch may be torn. It is cut, since nothing in it was acknowledged. Damage anywhere
-//! else is refused, because entries behind it may have been acknowledged, and a member that loses
+//! After a crash the last batch may be torn. It is cut, since nothing in it was acknowledged. A log with
+//! damage anywhere else is refused, because later entries may have been acknowledged, and a member that loses
 //! acknowledged entries breaks its cluster. Two things distinguish the cases. A sector that was not written
 //! reads as zeros, because space is reserved as zeros. And each batch begins with a mark, which is written
-//! only after everything before it was synced: a mark behind a bad record proves that the record had been
-//! durable. To etcd's readers a mark is an ordinary checksum record.
+//! only after everything before it was synced: a mark that follows a bad record proves that the record had
+//! been durable. To etcd's readers a mark is an ordinary checksum record.
 //!
 //! ```text
 //!  head ─┬─ mark  e1 e2 e3 state ─┬─ mark  e4 e5 ~~~~ e7 ─┬─ 0000…
@@ -43,15 +43,15 @@
 //! A cut is also refused if it would remove entries up to the database's index or the commit index.
 //!
 //! A crash does not make a file shorter than its synced length. So a last segment that ends before the length
-//! in its first record was truncated, and is refused. A segment of an earlier release gets that record with
-//! its next batch.
+//! in its first record was truncated, and is refused. A segment written by an earlier release lacks this
+//! length, and gets a record with it together with its next batch.
 //!
 //! Three kinds of loss look like the regular end of the log: the truncation of a segment that could not be
 //! preallocated, a deleted last segment, and zeroed last records. They are detected only if the database or
 //! the commit index is ahead of the remaining log.
 //!
 //! A batch may itself contain sectors of zeros, and one flipped bit would then make it look torn. So the next
-//! mark is written right after such a batch, without waiting for the next one. A sector that cannot be read
+//! mark is written right after such a batch, without waiting for the next batch. A sector that cannot be read
 //! is damage. A [`LogScrub`] finds damage while the log is in use.
 //!
 //! Ahead of small batches, the reserved space is overwritten with zeros, which makes a sync cheaper

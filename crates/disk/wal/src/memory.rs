@@ -16,9 +16,9 @@ pub(crate) struct MemoryDisk {
     locked: Arc<AtomicBool>,
     /// Whether reserving space fails, as on a nearly full disk.
     scarce: Arc<AtomicBool>,
-    /// The error that reads return, unless it is 0.
+    /// The `errno` with which reads fail, or 0 if they succeed.
     read_error: Arc<AtomicI32>,
-    /// The error that writes return, unless it is 0.
+    /// The `errno` with which writes fail, or 0 if they succeed.
     write_error: Arc<AtomicI32>,
     /// The bytes that were read from all files.
     pub(crate) bytes_read: Arc<AtomicUsize>,
@@ -27,7 +27,7 @@ pub(crate) struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// Makes opening and creating files fail with `errno`, until the next call.
+    /// Makes opening and creating files fail with `errno` from now on. `None` lets them succeed again.
     #[cfg(test)]
     pub(crate) fn refuse_files(&self, errno: Option<i32>) {
         *self.open_error.lock().expect("no user of the disk panics while it holds it") = errno;
@@ -43,6 +43,7 @@ impl MemoryDisk {
         })
     }
 
+    /// Fails with `open_error`, if that is set.
     fn check_files(&self) -> io::Result<()> {
         match *self.open_error.lock().expect("no user of the disk panics while it holds it") {
             Some(errno) => Err(io::Error::from_raw_os_error(errno)),

@@ -30,8 +30,8 @@ const STRIDE: u64 = 64 << 10;
 /// The durable part of the log, which readers may read. The writer advances it after each sync.
 pub(crate) struct Frontier {
     pub(crate) segments: Vec<SegmentName>,
-    /// The last segment. Its handle is shared, because closing a second one would release the lock that
-    /// excludes etcd.
+    /// The file of the last segment. Readers share the writer's handle, because closing a second handle to
+    /// the file would release the file lock that keeps etcd out.
     tail: Arc<dyn DiskFile>,
     /// Where the durable part of the last segment ends.
     pub(crate) end: u64,
@@ -49,7 +49,8 @@ impl Frontier {
         shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a segment, which readers may read up to `end`.
+    /// Records that the writer has begun a new last segment (a *cut*, in etcd's terms), which readers may
+    /// read up to `end`.
     pub(crate) fn cut(&mut self, name: SegmentName, tail: Arc<dyn DiskFile>, end: u64) {
         self.segments.push(name);
         (self.tail, self.end) = (tail, end);
@@ -86,16 +87,19 @@ struct Map {
 #[derive(Clone, Copy)]
 struct Run {
     first: Index,
+    /// The number of the segment that has the run. `offset` is where the run's first record begins in it.
     seq: u64,
     offset: u64,
     /// The checksum chain before the first record.
     crc: Option<u32>,
 }
 
+/// The progress of the scan that divides the log into runs.
 struct Walk {
-    /// The number of the segment in which the scan began. The next fields are the position at which it
-    /// continues.
+    /// The number of the segment in which the scan began.
     began: u64,
+    /// The number of the segment in which the scan continues. `offset` is the position in that segment, and
+    /// `crc` the checksum chain there.
     seq: u64,
     offset: u64,
     crc: Option<u32>,
@@ -121,7 +125,8 @@ impl LogReader {
     }
 
     /// Returns the term of the entry `after` and the entries behind it up to `upto`: as many as fit into
-    /// `bytes`, counted by [`Entry::size`], but at least one if there is one. `None` if the log begins later.
+    /// `bytes`, counted by [`Entry::size`], but at least one if there is one. Returns `None` if the log no
+    /// longer has the entry `after`.
     ///
     /// Reads durable entries only, and the last version of each.
     ///
@@ -140,14 +145,15 @@ impl LogReader {
         let result = loop {
             let view = self.view();
             let result = self.look_up(&mut known, &view, after, upto, bytes);
-            // If a segment was released during the read, the result may be wrong, and the read is repeated.
+            // If the writer has released (removed) an old segment during the read, the result may be wrong,
+            // and the read is repeated.
             if self.keeps(view.segments[0].seq) {
                 break result;
             }
             known = Map::default();
         };
         match result {
-            // Another process has deleted the segment, which the scrub reports.
+            // Another process has deleted the segment. Reporting that is left to `LogScrub`.
             Err(WalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             Ok(found) => {
                 *map = known;
@@ -212,13 +218,13 @@ impl LogReader {
                         return Err(WalError::Damaged { file: path.clone(), offset: reader.at, reason });
                     }
                 };
-                // If this record installs a received snapshot, that replaces the log, and all earlier runs
-                // are obsolete.
-                let before = walk.replay.installed.as_ref().map(|meta| meta.index);
-                let meaning = walk.replay.apply(header.kind, reader.data());
-                meaning.map_err(|reason| WalError::Damaged { file: path.clone(), offset: at, reason })?;
+                // A record that installs a received snapshot changes `replay.installed`. The snapshot
+                // replaces the log, so all earlier runs are then obsolete.
+                let installed_before = walk.replay.installed.as_ref().map(|meta| meta.index);
+                let applied = walk.replay.apply(header.kind, reader.data());
+                applied.map_err(|reason| WalError::Damaged { file: path.clone(), offset: at, reason })?;
                 let installed = walk.replay.installed.as_ref();
-                if let Some(meta) = installed.filter(|meta| Some(meta.index) != before) {
+                if let Some(meta) = installed.filter(|meta| Some(meta.index) != installed_before) {
                     runs.clear();
                     *base = Some((meta.index, meta.term));
                 }
@@ -263,8 +269,8 @@ impl LogReader {
             at += 1;
             let end = map.runs.get(at).map_or(Index(u64::MAX), |next| next.first);
             let (file, path, size) = self.open(view, run.seq)?;
-            // The read is limited to this run, since the reader would otherwise read ahead many times its
-            // length.
+            // The read is limited to this run, since the reader would otherwise read ahead many times the
+            // run's length.
             let size = map
                 .runs
                 .get(at)

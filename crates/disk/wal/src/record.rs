@@ -117,8 +117,9 @@ impl Encoder {
     }
 }
 
-/// The data of a mark: its offset, and a checksum over segment, offset and chain. So a copy of a mark
-/// elsewhere, such as in a WAL that a client has stored as a value, is not mistaken for one.
+/// The data of a mark: its offset, and a checksum over segment, offset and chain. `seq` is the segment's
+/// number. So a copy of a mark at another place, such as in a WAL that a client has stored as a value, is not
+/// mistaken for a real mark.
 pub(crate) fn mark_proof(crc: u32, seq: u64, offset: u64) -> [u8; 8] {
     let mut proof = [0; 8];
     proof[..4].copy_from_slice(&(offset as u32).to_le_bytes());
@@ -130,7 +131,7 @@ pub(crate) fn mark_proof(crc: u32, seq: u64, offset: u64) -> [u8; 8] {
     proof
 }
 
-/// The checksum chain does not cover checksum records, so a reservation has its own.
+/// The checksum chain does not cover checksum records, so a reservation has this checksum of its own.
 fn reservation_check(length: [u8; 4]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(b"cairn reservation"), &length).to_le_bytes()
 }

@@ -1,6 +1,6 @@
 //! Opens a log: finds the segments, reads them, and cuts a torn tail.
 //!
-//! This needs no free space: no file is created, and a repair overwrites existing bytes with zeros.
+//! Opening needs no free disk space: no file is created, and a repair overwrites existing bytes with zeros.
 //!
 //! The last batch may exist only in the page cache: a process that was killed had not synced it yet, or its
 //! sync failed and left the pages marked as clean, so that no later sync would write them. So the last batch
@@ -18,7 +18,8 @@ use crate::replay::Replay;
 use crate::segment::{Reader, SegmentName, Step};
 use crate::torn::{self, BadRecord};
 
-/// The contents of the log.
+/// The contents of the log. The *requested index* is the database's index, after which the caller needs the
+/// entries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recovered {
     /// The bytes given to [`Wal::create`](crate::Wal::create).
@@ -27,8 +28,9 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The last snapshot marker in the segments that were read; index 0 if there was none.
     pub snapshot: SnapshotMeta,
-    /// A snapshot of another member that replaced the log and is ahead of the requested index. The process
-    /// stopped before its data, which are durable, became the database; the caller must install them first.
+    /// A snapshot from another member that has replaced the log and is ahead of the requested index. The
+    /// snapshot's data are durable, but the process stopped before it installed them as the database. The
+    /// caller must install them first.
     pub install: Option<SnapshotMeta>,
     /// The index before the first of `entries`: that of `install`, if there is one, else the requested index.
     pub begins_after: Index,
@@ -77,7 +79,8 @@ pub(crate) fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentNa
     Ok(segments)
 }
 
-/// The position in `segments` of the first segment with entries behind `from`.
+/// The position in `segments` at which reading must begin to get all entries after `from`: the last segment
+/// that begins at or before `from`.
 pub(crate) fn first_needed(segments: &[SegmentName], from: Index) -> Option<usize> {
     segments.iter().rposition(|name| name.first <= from.0)
 }

@@ -1,8 +1,8 @@
 //! Replays the records of the WAL in the order of writing, and so rebuilds the entries and the hard state.
 //!
 //! An entry that overwrites another also removes all entries behind it. So no record is skipped: an entry
-//! below the requested index still truncates the log, or entries that a new leader had removed would come
-//! back.
+//! that the caller does not want (see [`Replay::from`]) still truncates the log, or entries that a new leader
+//! had removed would come back.
 //!
 //! The checksum does not cover the kind of a record, so these rules also detect a damaged kind: an entry
 //! never lowers the term of the log or overwrites a committed entry, a hard state never lowers term or
@@ -18,23 +18,26 @@ use crate::record::{self, Kind};
 /// The state of the log after the records applied so far.
 #[derive(Debug)]
 pub(crate) struct Replay {
-    /// Entries up to this index are not kept.
+    /// The index that the database has reached. Entries up to this index are not kept in `entries`.
     pub(crate) from: Index,
     pub(crate) metadata: Option<Vec<u8>>,
     pub(crate) state: HardState,
     /// The last snapshot marker that the log has reached.
     pub(crate) snapshot: SnapshotMeta,
-    /// A snapshot ahead of the log. It replaces the log once a commit index that reaches it, or an entry
-    /// right behind it, proves that it was installed.
+    /// A received snapshot that matches no entry of the log. It replaces the log once a later record proves
+    /// that it was installed: a hard state whose commit index reaches the snapshot's index, or an entry with
+    /// the next index.
     pending: Option<SnapshotMeta>,
     /// The last snapshot that replaced the log.
     pub(crate) installed: Option<SnapshotMeta>,
     /// The last index of the log.
     pub(crate) last: Index,
-    /// The index before the first of `entries`: `from`, or that of an installed snapshot ahead of it.
+    /// The index before the first of `entries`: `from`, or the index of an installed snapshot if that is
+    /// higher.
     pub(crate) base: Index,
     pub(crate) entries: Vec<Entry>,
-    /// The last normal entry with data up to `from`, unless it was overwritten.
+    /// The last entry up to index `from` that is normal and has data, unless it was overwritten. The caller
+    /// compares it with the database, to check that both belong to the same log.
     pub(crate) last_request: Option<Entry>,
     /// False if only the positions of entries matter.
     keeps_entries: bool,

@@ -12,7 +12,7 @@ use crate::segment::{Reader, SegmentName, Step};
 /// One pass over the segments that a log has when the pass begins.
 pub struct LogScrub {
     log: LogReader,
-    /// The segments that this pass has not begun yet, the oldest last.
+    /// The segments that this pass has not begun yet, newest first, so that `pop` returns the oldest.
     waiting: Vec<SegmentName>,
     current: Option<Position>,
     /// The number of the segment after the last one that was checked, and the checksum with which it must
@@ -48,9 +48,10 @@ impl LogReader {
                 reason: format!("the file was {what}"),
             })
         };
-        // The writer creates a segment's file before it adds the segment to the view, and deletes the file
-        // after removing the segment. So a segment that is in the view both before and after the listing must
-        // be listed.
+        // A *view* has the log's durable segments at one moment, with the open file of the last one (`tail`)
+        // and its synced length (`end`). The writer creates a segment's file before it adds the segment to
+        // the log, and deletes the file after removing the segment. So a segment that is in the view both
+        // before and after the directory is listed must have a file in that listing.
         let view = self.view();
         let listed = list_segments(&*self.disk, &self.dir)?;
         let kept = self.view().segments;
@@ -75,7 +76,7 @@ impl LogScrub {
     /// Checks about `bytes` of records, and at least one. Returns whether more are left.
     ///
     /// # Errors
-    /// [`WalError::Damaged`], or a segment cannot be opened.
+    /// [`WalError::Damaged`] if the log is damaged, or another error if a segment cannot be opened.
     pub fn step(&mut self, bytes: u64) -> Result<bool, WalError> {
         let next = || {
             let name = self.waiting.pop()?;
@@ -86,7 +87,7 @@ impl LogScrub {
         let Some(position) = self.current.take().or_else(next) else { return Ok(false) };
         let seq = position.seq;
         self.current = match self.check(position, bytes) {
-            // The segment was released from the log during the check, so the result is ignored.
+            // The log has dropped the segment during the check, so the result is ignored.
             _ if !self.log.keeps(seq) => {
                 self.chain = None;
                 None

@@ -9,7 +9,7 @@ use crate::record::{self, FRAME, Header, Kind, MAX_HEADER};
 /// The unit that a disk writes atomically, in bytes.
 pub(crate) const SECTOR: u64 = 512;
 
-// Records begin at multiples of a frame, so that no frame is in two sectors.
+// Records begin at offsets that are multiples of `FRAME` bytes, so no frame spans two sectors.
 const _: () = assert!(SECTOR.is_multiple_of(FRAME as u64));
 
 /// The two parts of a segment's file name: its number, and the index after the log's last entry at the time
@@ -69,7 +69,8 @@ pub(crate) struct Reader<'a> {
     start: u64,
     /// The offset of the next record.
     pub(crate) at: u64,
-    /// The checksum chain up to there; unknown before the head of the first segment that is read.
+    /// The value of the checksum chain at offset `at`. `None` until the first record of the first segment has
+    /// been read.
     pub(crate) crc: Option<u32>,
     /// The place of the last record's data in `window`.
     data: std::ops::Range<usize>,
@@ -145,7 +146,8 @@ impl<'a> Reader<'a> {
         let window = self.ensure(body, len)?;
         let data = window.start + header.data_at..window.end;
         let chain = match header.kind {
-            // The chain does not include crc records. The first one that is read sets it.
+            // A crc record does not advance the chain. If the chain's value is still unknown, the record
+            // supplies it.
             Kind::Crc => self.crc.unwrap_or(header.crc),
             _ => crc32c::crc32c_append(self.crc.unwrap_or(0), &self.window[data.clone()]),
         };

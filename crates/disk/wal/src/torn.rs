@@ -24,7 +24,8 @@ pub(crate) enum BadRecord {
 
 /// Whether one flipped bit could make this batch, written at `offset`, look torn. That is so if the batch's
 /// part of some sector has at most one bit set, or if a sector ends with eight bytes that could be a frame
-/// with one bit set.
+/// with one bit set. Clearing that bit leaves only zeros up to the end of the sector, as if the sector had
+/// not been written.
 pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     let has_two_bits = |bytes: &[u8]| {
         let mut bits = 0;
@@ -133,8 +134,9 @@ fn is_whole_record(reader: &mut Reader<'_>, body: u64) -> Result<bool, WalError>
     Ok((1..=rest.len()).any(has_data))
 }
 
-/// Searches behind the bad record for the offsets of the first mark, and of the first record whose checksum
-/// the next record continues.
+/// Searches behind the bad record, and returns two offsets: that of the first mark, and that of the first
+/// *pair* of records in which the second continues the checksum chain of the first. A record can be validated
+/// only by such a pair, because the bad record has broken the chain.
 fn find_records_behind(reader: &mut Reader<'_>, seq: u64) -> Result<(Option<u64>, Option<u64>), WalError> {
     let mut pair = None;
     let mut at = reader.at + FRAME as u64;
@@ -170,6 +172,7 @@ fn header_at(reader: &mut Reader<'_>, at: u64) -> Result<Option<(Header, u64)>, 
 }
 
 fn is_mark(reader: &mut Reader<'_>, at: u64, header: Header, seq: u64) -> Result<bool, WalError> {
+    // The data that a mark at this position must have.
     let proof = record::mark_proof(header.crc, seq, at);
     let data_at = at + (FRAME + header.data_at) as u64;
     let fits = header.kind == Kind::Crc && data_at + proof.len() as u64 <= reader.size;

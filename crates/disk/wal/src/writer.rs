@@ -34,8 +34,8 @@ impl Default for Options {
 /// The name under which the next segment is prepared. etcd ignores names with this ending.
 const NEXT: &str = "next.tmp";
 
-/// A larger buffer is shrunk to this size after its batch.
-const KEEP_BUFFER: usize = 4 << 20;
+/// After a batch is written, the encoder's buffer is shrunk to at most this capacity.
+const MAX_IDLE_BUFFER_BYTES: usize = 4 << 20;
 
 /// An open log, with one owner; see the crate's documentation.
 pub struct Wal {
@@ -49,8 +49,9 @@ pub struct Wal {
     state: HardState,
     /// All segments, oldest first. The last one is being written.
     segments: Vec<SegmentName>,
+    /// The file of the last segment.
     tail: Arc<dyn DiskFile>,
-    /// The part that readers may read, updated after every sync.
+    /// The durable part of the log, which readers may read. It is updated after every sync.
     frontier: Arc<Mutex<Frontier>>,
     /// The offset of the next batch. Everything before it is durable.
     offset: u64,
@@ -61,7 +62,7 @@ pub struct Wal {
     /// Whether the last batch needs a mark behind it, because damage to it could look like a torn write.
     needs_mark: bool,
     /// The length of the last segment's file, if that segment has no reservation because an earlier release
-    /// created it. The next batch then writes one.
+    /// created it. The next batch then writes a reservation with this length.
     unrecorded: Option<u64>,
     /// The index of the entry appended last.
     last: Index,
@@ -247,12 +248,13 @@ impl Wal {
         self.append(persist.hard_state.as_ref(), &persist.entries)
     }
 
-    /// Replaces the log by a snapshot of another member. `state` is the hard state that comes with it; a
-    /// commit index beyond the snapshot is left for [`Wal::append`].
+    /// Replaces the log by a snapshot of another member. `state` is the hard state that comes with the
+    /// snapshot. It is written with the snapshot's index as its commit index; a later [`Wal::append`] writes
+    /// any higher commit index.
     ///
-    /// A torn batch may leave the snapshot's record alone, so that record installs nothing by itself: a
-    /// commit index that reaches it must follow. It is written right behind the record, before any entry,
-    /// which would otherwise seem to continue the old log.
+    /// After a torn batch, only the snapshot marker may be on the disk. So the marker takes effect only if a
+    /// hard state follows whose commit index reaches the snapshot's index. That hard state is written right
+    /// behind the marker, because an entry between the two would seem to continue the old log.
     pub fn append_install(&mut self, meta: &SnapshotMeta, state: &HardState) -> Result<(), WalError> {
         self.begin()?;
         self.encoder.snapshot(meta);
@@ -271,7 +273,8 @@ impl Wal {
     }
 
     /// Records that the last segment may become shorter, for a log that etcd continues: etcd repairs a torn
-    /// tail by truncating the file. The next [`Wal::open`] protects the segment again.
+    /// tail by truncating the file. After the next [`Wal::open`], the segment gets a reservation again, so
+    /// that a truncation is detected.
     pub fn allow_truncation(&mut self) -> Result<(), WalError> {
         self.begin()?;
         self.encoder.reservation(0);
@@ -294,7 +297,7 @@ impl Wal {
         self.zeros.record_batch(length);
         self.offset += length;
         self.encoder.buf.clear();
-        self.encoder.buf.shrink_to(KEEP_BUFFER);
+        self.encoder.buf.shrink_to(MAX_IDLE_BUFFER_BYTES);
         let mut frontier = Frontier::lock(&self.frontier);
         frontier.end = self.offset;
         frontier.written += length;
@@ -302,9 +305,9 @@ impl Wal {
     }
 
     /// Does work that later batches would otherwise wait for: creates the next segment once this one is half
-    /// full, begins it once this one is full, and writes zeros ahead of small batches and a mark behind those
-    /// that need one. Call it after a sync, when no request waits. If no file can be created, the current
-    /// segment grows until one can.
+    /// full, begins it once this one is full, writes zeros ahead of small batches, and writes a mark behind
+    /// the last batch if damage to that batch could look like a torn write. Call it after a sync, when no
+    /// request waits. If no file can be created, the current segment grows until one can.
     pub fn prepare(&mut self) -> Result<(), WalError> {
         self.check()?;
         if self.offset >= self.options.segment_bytes && self.encoder.buf.is_empty() {
@@ -346,23 +349,23 @@ impl Wal {
     }
 
     /// Removes the segments without entries behind `index`, which a durable snapshot must cover, unless they
-    /// are [kept](Wal::keep). The last segment always stays. Returns the removed files open: truncating or
-    /// dropping them frees their space, which takes long and can be done on another thread.
+    /// are [kept](Wal::keep). The last segment always stays. Returns open handles to the removed files:
+    /// truncating or dropping them frees their space, which takes long and can be done on another thread.
     pub fn release_to(&mut self, index: Index) -> Result<Vec<Box<dyn DiskFile>>, WalError> {
         self.check()?;
-        let needed = recovery::first_needed(&self.segments, index).unwrap_or(0);
-        let keep = needed.min(self.segments.len().saturating_sub(self.kept));
-        if keep == 0 {
+        let first_needed = recovery::first_needed(&self.segments, index).unwrap_or(0);
+        let remove_count = first_needed.min(self.segments.len().saturating_sub(self.kept));
+        if remove_count == 0 {
             return Ok(Vec::new());
         }
         assert!(
-            self.segments[keep..].iter().any(|name| name.first <= index.0),
-            "the segments after the first {keep} lack entries after {index}"
+            self.segments[remove_count..].iter().any(|name| name.first <= index.0),
+            "the segments after the first {remove_count} lack entries after {index}"
         );
-        let mut removed = Vec::with_capacity(keep);
-        Frontier::lock(&self.frontier).segments.drain(..keep);
+        let mut removed = Vec::with_capacity(remove_count);
+        Frontier::lock(&self.frontier).segments.drain(..remove_count);
         // Oldest first, so that after a crash the newest segments are still contiguous.
-        for name in self.segments.drain(..keep).collect::<Vec<_>>() {
+        for name in self.segments.drain(..remove_count).collect::<Vec<_>>() {
             let path = name.path(&self.dir);
             let file = match self.disk.open(&path) {
                 Ok(file) => Some(file),
@@ -443,7 +446,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Begins the next segment, if a file can be created for it. Everything in the current one is durable.
+    /// Begins the next segment, if a file can be created for it. Everything in the current segment must be
+    /// durable. The name is etcd's; this is not the cut of a torn tail.
     fn cut(&mut self) -> Result<(), WalError> {
         assert!(self.encoder.buf.is_empty(), "a batch of {} bytes is open", self.encoder.buf.len());
         let result = self.try_cut();

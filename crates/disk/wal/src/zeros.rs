@@ -14,17 +14,20 @@ use std::io;
 use crate::disk::DiskFile;
 use crate::segment::SECTOR;
 
-/// Bytes of zeros that are written at a time. The next sync makes them durable too.
+/// The bytes by which one [`ZerosAhead::write`] extends the zeros. The next sync of the log also makes them
+/// durable.
 const STEP: u64 = 256 << 10;
 
 /// Maximum length of a small batch, in bytes.
 const SMALL_BATCH: u64 = 8 << 10;
 
-/// After this many bytes in batches of one kind, the earlier batches no longer count.
+/// The bound of [`ZerosAhead::balance`], in bytes. So this many bytes in only small or only large batches
+/// outweigh all earlier batches.
 const RECENT: i64 = 32 << 10;
 
-/// Bytes of zeros written per call. Linux caches what one call writes in one folio, and each later write and
-/// sync walks over the whole folio that it touches.
+/// Bytes of zeros written per system call. Linux caches what one call writes in one *folio*, a group of pages
+/// in the page cache. Each later write and sync walks over the whole folio that it touches, so small folios
+/// are cheaper.
 const PAGE: u64 = 4096;
 const ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 

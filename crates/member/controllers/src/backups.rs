@@ -31,8 +31,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// the stop, this stays below the 30 seconds that Kubernetes and the systemd unit allow.
 pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
-/// The time that is left after [`LAST_UPLOAD`] for backing up the last writes. If backups are already
-/// failing, this shorter limit also replaces [`LAST_UPLOAD`].
+/// The additional time, after [`LAST_UPLOAD`], for backing up the last writes. If backups are already
+/// failing, [`wind_down`] also waits only this long, instead of [`LAST_UPLOAD`].
 pub const LAST_WRITES: Duration = Duration::from_secs(5);
 
 /// Begins to stop the backup writer. A leader first writes an incremental backup, so that little is left to
@@ -67,9 +67,11 @@ pub fn is_diverged(engine: &Engine) -> bool {
         && !planted::is("outvoted-member-backs-up")
 }
 
-/// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
+/// The term in which this member leads, as far as it knows. None if it may not write backups: it is not the
+/// leader, has not applied the entries of earlier terms, is diverged, or its cluster was replaced.
 pub fn leading_term(engine: &Engine) -> Option<u64> {
-    // The lessor becomes primary when the leader applies the first entry of its term.
+    // The lessor (the table of leases) becomes primary when the leader applies the first entry of its term.
+    // So `is_primary` shows that the entries of earlier terms are applied.
     let raft = engine.status();
     // A cluster that was replaced must not write backups, since the promoted replica may use the same bucket.
     (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over(engine))
@@ -88,11 +90,12 @@ pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
     host.cluster().members.values().map(backup::Member::from).collect()
 }
 
-/// Whether the member `id` is a voter that responds and runs Cairn. Implements
-/// [`backup::Source::should_register`].
+/// Whether the member `id` is expected to register itself in the backup folder, which it is if it is a voter
+/// that responds and runs Cairn. Implements [`backup::Source::should_register`].
 pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
+    // The request for `--keep-history` serves only as a probe: a member that runs etcd fails it.
     keep_history::request(host, voter).await.is_ok()
 }
 
@@ -156,7 +159,7 @@ impl QuorumRequests {
         clock::timeout(clock, QUORUM_TIMEOUT, result).await == Some(Ok(true))
     }
 
-    /// Serves the requests in order, once the member is ready. Never returns.
+    /// Serves the requests in order, once the member has published itself. Never returns.
     pub async fn serve(&self, host: &impl LocalMember) {
         host.phases().published.wait().await;
         loop {

@@ -78,7 +78,8 @@ pub fn refusal(member: &impl LocalMember, route: Route, caller: Caller) -> Optio
 }
 
 /// True if this member has no credential that its own access policy accepts for a repair. Members with the
-/// same settings would then refuse its repair, and a new machine with its credentials.
+/// same settings would then refuse to repair it. They would also refuse to admit a new machine that has the
+/// same credentials.
 pub fn lacks_credential(host: &impl RepairHost) -> bool {
     let policy = policy(host);
     let own = Caller { is_signed: policy.has_secret, certificate: host.certificate(), is_root: false };

@@ -33,8 +33,8 @@ impl Capability {
     /// Whether the entries of this capability may be proposed while a member does not respond.
     fn tolerates_silence(self, cluster: &Cluster) -> bool {
         match self {
-            // A silent member that runs etcd skips this entry. The check before a fence finds that later, as
-            // `OtherIncarnation`.
+            // If the silent member runs etcd, it skips this entry. The later check for `Fence` detects the
+            // skipped entry, and fails with `OtherIncarnation`.
             Capability::Incarnation => true,
             Capability::Fence => false,
             // If tenants or kept history are in use already, every member has passed this check before.
@@ -54,8 +54,8 @@ pub enum CapabilityError {
     /// The member does not respond, so it may run etcd.
     #[error("member {0} does not respond; start it, or remove it from the cluster")]
     Silent(String),
-    /// The member has another incarnation than this member, because one of the two skipped that entry while
-    /// it ran etcd.
+    /// The member has another incarnation than this member, because one of the two skipped the entry that
+    /// sets it while it ran etcd.
     #[error(
         "member {0} has missed entries that the promotion of a replica needs, while it ran etcd; \
          replace it first"
@@ -91,7 +91,8 @@ async fn require(
 ) -> Result<(), CapabilityError> {
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
-        // Every release that responds to this request supports these entries, so the value is not needed.
+        // Requests the member's `--keep-history`. Every release that knows this request also supports the
+        // tenancy entries, so the returned value is not needed.
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),
     }
 }

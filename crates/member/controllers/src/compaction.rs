@@ -26,18 +26,21 @@ pub trait CompactionHost: LocalMember {
     /// restart.
     fn note_caught_up(&self) {}
 
-    /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` stays.
+    /// Whether the database counts as full whatever its size, so that the alarm `NOSPACE` is not cleared.
+    /// `cairn dev` simulates a full database this way.
     fn counts_as_full(&self) -> bool {
         false
     }
 
-    /// Describes a shortage other than that of the quota, because of which kept history must be compacted
-    /// early. None if there is none. The text continues a sentence that begins with the member's name.
+    /// Describes the lack of memory or disk space, if any, that forces an early compaction of the history
+    /// that `--keep-history` retains. The storage quota is not checked here. The text continues a sentence
+    /// that begins with the member's name.
     fn shortage(&self) -> impl Future<Output = Option<&'static str>> {
         async { None }
     }
 
-    /// Waits until the versions below `revision` no longer count against the quota.
+    /// Waits until the old versions of keys that a compaction to `revision` removes no longer count against
+    /// the quota.
     fn removed(&self, revision: i64) -> impl Future<Output = ()> {
         self.compaction().finished(revision)
     }
@@ -45,11 +48,12 @@ pub trait CompactionHost: LocalMember {
 
 /// The state that the compactor shares with requests and with the installation of snapshots.
 pub struct CompactionProgress {
-    /// All versions below this revision are removed.
+    /// The revision of the last compaction whose old versions of keys are all removed.
     finished: watch::Sender<i64>,
     /// Locked during a step of the compactor, and during the installation of a snapshot.
     step: Mutex<()>,
-    /// The member that keeps this member's `--keep-history` from taking effect, if any.
+    /// Why this member's `--keep-history` cannot take effect: the error names another member that is not
+    /// known to support it.
     obstacle: Mutex<Option<CapabilityError>>,
 }
 

@@ -14,8 +14,9 @@
 //! reads nothing: each member sums up what it applies, and keeps a checksum of its users, roles, leases,
 //! member list and revision ([`apply::Sums`]). Members of etcd have no such sums.
 //!
-//! Two members differ only if their hashes contradict each other ([`HashKv::contradicts`]), which hashes of
-//! one history never do, whenever they are taken. So no comparison is repeated to confirm it.
+//! Two members differ only if their hashes contradict each other ([`HashKv::contradicts`]). Hashes of the
+//! same history never do, even if they are taken at different times. So a difference needs no second
+//! comparison to confirm it.
 //!
 //! A majority decides which members are damaged (`findings`). If one check leaves no majority, the other
 //! checks run too, and a difference that still names no member raises the alarm for member ID 0. While an
@@ -23,9 +24,9 @@
 //! Data that may be damaged is not copied to other members (`copies`). While the member lists differ, a
 //! majority proves nothing (`member_lists`).
 //!
-//! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was
-//! compacted, as etcd does. Hashing that took more than 50 ms pauses for twenty times as long as it took, so
-//! that no client can keep a disk busy by compacting.
+//! Even the only member of a cluster hashes at each compaction. As in etcd, HashKV for the revision of a
+//! compaction returns the hash that was taken at that compaction. Hashing that took more than 50 ms pauses
+//! for twenty times as long as it took, so that no client can keep a disk busy by compacting.
 
 mod causes;
 pub(crate) mod consistency_status;
@@ -56,8 +57,8 @@ use crate::{LocalMember, RepairHost, Transport, repair};
 /// The delay before a request for a hash is retried.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// While an alarm repeats the comparison of all data, each comparison is followed by a pause of this many
-/// times its duration.
+/// While the leader keeps comparing all data, as during an alarm, each comparison is followed by a pause of
+/// this many times its duration.
 const PAUSE_FACTOR: u32 = 4;
 
 /// What the comparison of members needs.
@@ -140,8 +141,9 @@ impl<H: RepairHost> Monitor<'_, H> {
                     continue;
                 }
                 findings = findings.and(compare_sums(host).await);
-                // If the leader was damaged during the check, only its own two hashes differ. Another
-                // comparison shows the majority.
+                // The leader hashes its data before and after it queries the others. If it was damaged in
+                // between, only these two hashes differ, which names no member. Another comparison then shows
+                // the majority.
                 if damaged(host, &findings).contains(&UNKNOWN_MEMBER) {
                     findings = findings.and(compare_all(host).await);
                 }
@@ -217,9 +219,9 @@ impl<H: RepairHost> Monitor<'_, H> {
             if raised(host).contains(&id) {
                 continue;
             }
-            // A member whose repair is under way normally gets no alarm, so that writes continue. But an
-            // alarm for member 0 stops writes anyway. An alarm that names the member then replaces it, and
-            // ends with the member's removal.
+            // A member whose repair is under way normally gets no alarm, so that writes continue. But a
+            // raised alarm for member ID 0 (`UNKNOWN_MEMBER`) stops writes anyway. In that case the member
+            // does get its own alarm, which replaces the one for ID 0, and ends with the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
                 tracing::warn!(
                     "member-id" = format!("{id:x}"),
@@ -236,6 +238,7 @@ impl<H: RepairHost> Monitor<'_, H> {
             tracing::error!("member-id" = format!("{id:x}"), "{message}; raising the alarm CORRUPT");
             self.set_alarm(id, AlarmAction::Activate).await;
         }
+        // Records for which of the raised alarms these findings are a cause.
         self.causes.lock().note(&raised(host), findings);
         // The named members compare their data themselves, and stop serving keys if they are diverged.
         consistency_status::notify(host, &damaged(host, findings)).await;
@@ -280,8 +283,8 @@ fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
     if planted::is("alarm-trusts-the-leader") {
         return &findings.differing() - &Ids::from([host.id()]);
     }
-    // A difference from a member that is named or removed already is explained, and so does not name
-    // member 0.
+    // The second argument lists the members that already have an alarm or are removed. A difference from one
+    // of them is explained, and so does not add `UNKNOWN_MEMBER` to the result.
     &findings.damaged(&cluster.voters(), &(&raised(host) | &cluster.removed)) - &cluster.removed
 }
 

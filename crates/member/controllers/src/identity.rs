@@ -11,10 +11,11 @@
 //! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
 //! | a random number | the process | a clone |
 //!
-//! etcd presents no origin. For a restored member, the other members of the restore are *unconfirmed* until
-//! they present its origin or a probe shows that they were restored too. It admits a peer without an origin
-//! only if that peer is confirmed, or was added after the restore. A disk that was only rolled back is
-//! admitted, and Raft recovers its entries ([`crate::leadership::lost_entries`]).
+//! etcd presents no origin. A restored member regards the other members of the restore as *unconfirmed* until
+//! they present the same origin, or until a *probe* (a query of the peer's state) shows that they were
+//! restored too. The restored member admits a peer without an origin only if that peer is confirmed, or was
+//! added after the restore. A disk that was only rolled back is admitted, and Raft recovers its entries
+//! ([`crate::leadership::lost_entries`]).
 //!
 //! [`Identity`] holds what a member has learned. Neither it nor [`decide`] does any I/O. These modules gather
 //! the evidence:
@@ -30,12 +31,13 @@
 //! # Limits
 //!
 //! - A clone that starts while the original is down counts as the member. The original is then an old copy.
-//! - An image from when the cluster had one voter serves until a later member connects. To give peers time
-//!   for that, a single voter waits 250 ms after a restart, unless it has the default peer URL. If it has
-//!   started from an image of etcd or an emptied directory, it stops only when at least two later members
-//!   connect, and they are a quorum of their cluster.
+//! - A member that starts from a disk image of the time when it was the only voter serves clients until a
+//!   member that was added later connects. To give peers time to connect, a single voter waits 250 ms after a
+//!   restart, unless it has the default peer URL. If the voter has started from an image of etcd or an
+//!   emptied directory, it stops only when at least two later members connect, and they are a quorum of
+//!   their cluster.
 //! - Members compare the last 29 terms of their logs. Only the corruption checks find an older difference, or
-//!   one under a leader of etcd.
+//!   any difference while the leader runs etcd.
 //! - An etcd directory of an earlier cluster is recognized only by a conflict between the logs, which a much
 //!   longer log can hide.
 //! - If a restored etcd member catches up while a member of Cairn is down, that member cannot confirm the
@@ -122,10 +124,11 @@ pub struct Identity {
     /// Whether this member's log is known to have begun with an empty cluster.
     began_empty: bool,
     directories: DirectoryIds,
-    /// The members that admitted peers list, and whether each has started. A member may have started while
-    /// this member was down.
+    /// The IDs in the member lists of admitted peers, and whether each of those members has started. The
+    /// local member list can lack a start that happened while this member was down.
     listed: BTreeMap<u64, bool>,
-    /// The directory IDs that peers have presented, and that are not remembered yet.
+    /// The directory IDs that peers have presented, by member ID, until [`Identity::remember`] moves them
+    /// into `directories`.
     presented: BTreeMap<u64, u64>,
     /// The members whose last request was refused for another origin or another directory, by ID.
     objections: BTreeMap<u64, Objection>,
@@ -214,8 +217,8 @@ impl Identity {
         is_admitted
     }
 
-    /// Confirms an admitted peer that has presented the restored origin. The peer then stays admitted without
-    /// an origin, as after a rollback to etcd.
+    /// Confirms an admitted peer that has presented the restored origin. The peer then stays admitted even if
+    /// it later presents no origin, for example after its rollback to etcd.
     fn confirm(&mut self, id: u64, origin: Option<&str>) {
         if origin.is_some() && self.origin.state.is_some() {
             self.origin.unconfirmed.remove(&id);
@@ -230,11 +233,11 @@ impl Identity {
         if decide(self, view, Evidence::Probe { from, theirs, has_same_hash }) != IdentityDecision::Admit {
             return false;
         }
-        // Another member may have responded at this address, so only a response with the restored origin can
-        // confirm other peers.
+        // `state` is the digest of the peer's restored state, or `None` if the peer presents no restore. Only
+        // a response with that digest can confirm other peers, because another member may have responded at
+        // this address.
         let Origin { state, unconfirmed, .. } = theirs.origin;
-        // `state` is the digest of the restored state, and None without a restore. A member with client URLs
-        // has started.
+        // A member with client URLs has started.
         for other in &theirs.cluster_info.members {
             *self.listed.entry(other.id).or_default() |= state.is_some() && !other.client_urls.is_empty();
         }
@@ -247,8 +250,9 @@ impl Identity {
     }
 
     /// Remembers the directory IDs of the peers that have started and are connected, while there is a leader.
-    /// Until then a peer has acknowledged nothing, and its directory may be emptied. `is_connected` returns
-    /// `None` for a peer that this member does not dial. Returns true if [`Self::directories`] has changed.
+    /// Before that, a peer has acknowledged no entries, so emptying its directory is harmless. `is_connected`
+    /// returns `None` for a peer that this member does not dial. Returns true if [`Self::directories`] has
+    /// changed.
     pub fn remember(&mut self, view: View<'_>, is_connected: impl Fn(u64) -> Option<bool>) -> bool {
         let members = &view.cluster.members;
         self.presented.retain(|id, _| members.contains_key(id) || is_connected(*id).is_some());

@@ -3,20 +3,22 @@
 //! A follower that receives nothing from a leader for an election timeout first requests pre-votes, which
 //! change no term. Members that have a leader refuse them, so a member that was cut off does not disturb the
 //! others. With a majority of pre-votes, the follower raises its term, votes for itself, and requests votes
-//! once that is synced. The winner appends an empty entry. When that entry is committed, so is everything
-//! before it, reads begin, and lease clocks start.
+//! once that is synced. The winner appends an empty entry. When that entry is committed, all earlier entries
+//! are committed too. The leader then serves reads, and starts the clocks of the leases.
 //!
 //! A leader that receives no responses from a majority within an election timeout steps down (CheckQuorum). A
 //! leader that is shut down, is removed, or whose disk does not respond for an election timeout transfers its
-//! leadership first ([`hand_over`]): it brings its successor up to date and makes it campaign at once. So
-//! does a leader that cannot apply entries, or to which no other member can connect (`fitness`). So does a
-//! leader that reaches fewer voters than another member, or its quorum much more slowly, or that lacks the
-//! key of the backups (`placement`). One ranking chooses the successor in all these cases.
+//! leadership first ([`hand_over`]): it brings the chosen next leader up to date and makes it campaign at
+//! once. A leader also transfers its leadership if it cannot apply entries, or if no other member can connect
+//! to it (`fitness`). It does the same if another member reaches more voters, if another member reaches a
+//! quorum much faster, or if the leader lacks the encryption key of the backups (`placement`). One ranking
+//! chooses the next leader in all these cases.
 //!
 //! When a leader's process dies, its kernel closes the connections. The peer thread sees that within
-//! milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout,
-//! `preferred` leaders first, then by ID, two ticks apart, so that votes do not split. The closed connections
-//! only decide when a member campaigns. Raft's usual rules decide which member wins.
+//! milliseconds and notifies Raft. Followers then campaign without waiting for an election timeout, one after
+//! the other and two ticks apart, so that votes do not split. Members that are preferred as leaders
+//! (`preferred`) go first, and the others follow in the order of their IDs. The closed connections only
+//! decide when a member campaigns. Raft's usual rules decide which member wins.
 
 mod fitness;
 pub mod lost_entries;
@@ -54,7 +56,7 @@ pub struct LeaderState {
     lost: Mutex<Duration>,
     /// The last time that this member became leader.
     elected: Mutex<Option<Duration>>,
-    /// The times of the last heartbeats, by receiver.
+    /// When this member, as the leader, last sent a heartbeat to each follower.
     heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
     /// See [`LeaderState::is_stalled`].
     stalled: watch::Sender<bool>,
@@ -97,7 +99,7 @@ impl LeaderState {
         let _ = self.leader.subscribe().wait_for(|leader| *leader != 0).await;
     }
 
-    /// Completes when there is another leader than at this call.
+    /// Completes once a leader is known that differs from the leader at the time of this call.
     pub fn next_leader(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut leader = self.leader.subscribe();
         let known = *leader.borrow();
@@ -132,7 +134,8 @@ impl LeaderState {
         failure.expect("the wait ends only by its condition")
     }
 
-    /// Counts heartbeats that leave late. They are due every `interval`, and late after two.
+    /// Records the heartbeats among `messages`, and returns how many of them are late. A heartbeat is late if
+    /// more than twice `interval` has passed since the previous one to the same follower.
     pub fn late_heartbeats(
         &self,
         messages: &[Message],
@@ -150,13 +153,13 @@ impl LeaderState {
         let mut sent = self.heartbeats.lock();
         for heartbeat in heartbeats {
             let before = sent.insert(heartbeat.to, now);
-            let late = before.map_or(Duration::ZERO, |before| now.saturating_sub(before));
-            if late > limit {
+            let elapsed = before.map_or(Duration::ZERO, |before| now.saturating_sub(before));
+            if elapsed > limit {
                 failures += 1;
                 tracing::warn!(
                     "to" = format!("{:x}", heartbeat.to.0),
                     "heartbeat-interval" = ?interval,
-                    "exceeded-duration" = ?(late - limit),
+                    "exceeded-duration" = ?(elapsed - limit),
                     "leader failed to send out heartbeat on time; took too long, leader is overloaded likely \
                      from slow disk"
                 );

@@ -33,7 +33,8 @@ pub enum ControllerFailure {
     /// repair follows.
     #[error("{0}")]
     OtherCluster(String),
-    /// The cluster has removed the member for this damage. The next process continues the repair.
+    /// The cluster has removed the member because of the damage that the text describes. The repair continues
+    /// after the restart.
     #[error("{0}")]
     RemovedForRepair(String),
 }
@@ -70,9 +71,12 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
         }
         // From now on, the time index may sample this member's revision.
         host.note_caught_up();
-        // Stores `--rejoin-token`, and deletes the data of removed members that this directory has kept.
+        // `settle` stores `--rejoin-token`. It also deletes the data that earlier members, which the cluster
+        // has removed, have left in this directory.
         crate::joining::removed::settle(host).await;
         publish(host).await;
+        // `optional` runs a controller without which the member can still serve, and restarts it after a
+        // panic.
         tokio::join!(
             optional(host, "cluster version", || versions::monitor(host)),
             optional(host, "corruption check", || corruption::monitor(host)),
@@ -86,6 +90,8 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Cont
         );
     };
     // The following tasks start before the member is ready, since a damaged member may never become ready.
+    // `recover` waits until the member fails to recover lost entries or fails an identity check. It then
+    // records what a repair needs, and reports the failure.
     let recover = async {
         let lost = async { ControllerFailure::Recovery(host.leadership().recovery_failure().await) };
         let failure = clock::race(lost, identity::run(host)).await;
@@ -156,9 +162,12 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     host.phases().published.set();
 }
 
-/// The client URL to publish in place of a newly detected one: the URL with the member's address from
-/// `--join`. A machine that starts before its VPN or its second interface is up detects the address of its
-/// default route, which clients may not reach.
+/// The client URL to publish in place of the one in `settings`, or `None` if the settings apply.
+///
+/// If no flag names the host of the client URL, the member detects it at each start. A machine that starts
+/// before its VPN or its second interface is up detects the address of its default route, which clients may
+/// not reach. So a detected address that differs from the published one is replaced by the address under
+/// which `--join` lists this member.
 fn listed_client_url(settings: &crate::ControllerSettings, own: &apply::Member) -> Option<String> {
     if !settings.is_client_host_detected || own.client_urls == settings.client_urls {
         return None;

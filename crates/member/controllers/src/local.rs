@@ -32,8 +32,9 @@ pub trait LocalMember: Clock {
     /// The wall clock, in seconds since 1970.
     fn unix_time(&self) -> i64;
 
-    /// Proposes a command without a user, and waits until it is applied here. With `only_in`, the command
-    /// enters the log only in that term, and otherwise times out.
+    /// Proposes a command on behalf of no authenticated user, and waits until it is applied here. With
+    /// `only_in`, the command may enter the log only in that term; in any other term it is dropped, and the
+    /// call times out.
     fn commit(
         &self,
         command: impl Command,
@@ -46,8 +47,8 @@ pub trait LocalMember: Clock {
     /// Updates the metrics.
     fn measure(&self, measurement: Measurement<'_>);
 
-    /// Runs work without which the member can serve. The implementation in `server` catches a panic of the
-    /// work, and returns the delay before the next attempt as the error.
+    /// Runs `work`, a controller that the member does not need in order to serve clients. The implementation
+    /// in `server` catches a panic of the work, and returns the delay before the next attempt as the error.
     fn attempt(
         &self,
         _controller: &'static str,
@@ -107,7 +108,8 @@ pub enum Measurement<'a> {
     ScrubFinished,
 }
 
-/// Runs a controller without which the member can serve, and starts it again after a panic.
+/// Runs a controller that the member does not need in order to serve clients, and starts it again after a
+/// panic.
 pub async fn optional<F: Future<Output = ()>>(
     member: &impl LocalMember,
     controller: &'static str,
@@ -118,8 +120,9 @@ pub async fn optional<F: Future<Output = ()>>(
     }
 }
 
-/// Commits a command that does no harm if it is applied more than once. It gives up only when the member
-/// stops.
+/// Proposes a command repeatedly, until it is applied or the member stops. A rejected command counts as
+/// applied. The command must do no harm if it is applied more than once. Failed attempts are reported under
+/// the name `work`.
 pub(crate) async fn commit_until_applied(
     member: &impl LocalMember,
     work: Work,

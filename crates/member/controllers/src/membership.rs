@@ -10,8 +10,8 @@
 //! entries one at a time. The two are compared after every change and at every start. `--max-learners` is
 //! checked by the member that gets the request, and by the leader. It is not checked when the entry is
 //! applied, since members with different flags would then diverge. A repair may exceed it by one. etcd does
-//! check the limit when it applies the entry, so in a cluster with etcd members, Cairn's members adopt their
-//! result ([`apply::UndecidedConfChanges`]).
+//! check the limit when it applies the entry, so in a cluster with etcd members, Cairn's members adopt the
+//! decision of the etcd members ([`apply::UndecidedConfChanges`]).
 
 pub mod downgrade;
 pub mod ids;
@@ -59,10 +59,11 @@ pub trait MembershipHost: LocalMember + Transport {
     /// The URL of the open stream to another member.
     fn connected_url(&self, id: u64) -> Option<String>;
 
-    /// Raft's state. It takes Raft's lock, so it must not be called while Raft runs.
+    /// Raft's state. This method takes Raft's lock, so a thread that is running Raft must not call it.
     fn raft_status(&self) -> raft::Status;
 
-    /// Calls [`raft::Raft::successor`], under the same lock.
+    /// The voter among `candidates` that should lead next ([`raft::Raft::successor`]); unrelated to the
+    /// successor of a repair. This method takes Raft's lock too.
     fn successor(&self, candidates: &[NodeId]) -> Option<NodeId>;
 
     /// The shortest round trip of the last probes that another member has responded to.
@@ -113,7 +114,8 @@ pub enum ChangeError {
     /// The learner lacks too much of the log, or is not connected.
     #[error("can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
-    /// The alarm `CORRUPT` names the leader or member 0, and a new voter would be a copy of the leader.
+    /// The alarm `CORRUPT` names the leader or ID 0 (an unknown member), and a new voter would be a copy of
+    /// the leader.
     #[error(
         "no member can be added or promoted while the alarm CORRUPT names the leader or member 0 (an \
          unknown member), because the new member would copy data that may be damaged; remove the damaged member first"
@@ -225,7 +227,7 @@ fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError>
 }
 
 /// Repeats the checks of [`add`] and [`remove`] for a change that is about to enter the log. Promotions and
-/// repairs have their own.
+/// repairs have their own checks, and always pass here.
 pub fn keeps_quorum(host: &impl MembershipHost, change: &ConfChange) -> bool {
     let Change { kind, node: NodeId(id) } = change.change;
     let is_member = host.cluster().members.contains_key(&id);
@@ -445,9 +447,10 @@ async fn change_with(
     only_in: Option<Term>,
 ) -> Changed {
     let Change { kind, node: NodeId(id) } = change;
-    // A change that would be rejected need not be proposed, and this member knows the present number of
-    // learners. The leader counts them again when no other change is pending. A flag must not decide how an
-    // entry is applied.
+    // The change is checked here first, so that one that would be rejected is not proposed. This check
+    // includes the limit of learners, which the leader checks again when no other change is pending. The
+    // limit is not checked when the entry is applied, because members with different flags would then
+    // diverge.
     let proposed = ConfChange { id: 0, change, context: context.into() };
     let check = || host.cluster().check(&proposed, max_learners);
     if check().is_err() {
@@ -490,7 +493,7 @@ fn started(cluster: &Cluster, excluded: Option<u64>) -> (usize, usize) {
 
 fn ready_to_add_voter(cluster: &Cluster) -> bool {
     match started(cluster, None) {
-        // A cluster of one may grow, or it could never be restored from one member.
+        // A cluster of one must be allowed to grow, so that a cluster can be rebuilt from a single member.
         (1, 1) => true,
         (all, started) => started >= majority(all + 1),
     }

@@ -5,7 +5,8 @@ use tokio::sync::watch;
 /// The phases that a member has reached, and the work that it is retrying.
 #[derive(Default)]
 pub struct Phases {
-    /// No other cluster was found on the same machines, or in place of this one.
+    /// No competing cluster was found: neither another cluster on the same machines, nor one that has
+    /// replaced this cluster.
     pub identified: Latch,
     /// The initial corruption check has passed, or is not necessary.
     pub checked: Latch,

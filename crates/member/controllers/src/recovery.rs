@@ -7,7 +7,8 @@
 //!        `survivors`                    `keep`                   `alone`                 `forced`
 //! ```
 //!
-//! A promotion runs the first two steps here, and the others in [`apply::Machine::promote`].
+//! Below each step is the module or function that performs it. A promotion runs the first two steps here, and
+//! the others in [`apply::Machine::promote`].
 
 mod alone;
 pub mod forced;
@@ -53,8 +54,9 @@ fn apply_committed(backend: &Backend, stored: &mut StoredMember) -> Result<(), S
     apply_all(backend, &mut stored.machine, &log.entries[..committed])
 }
 
-/// Durably appends entries to the log of a stopped member or replica. They replace any entries at the same
-/// indexes.
+/// Keeps a survivor's entries: durably appends them to the log of a stopped member or replica, where they
+/// replace any entries at the same indexes. Then applies the committed entries. `committed` is an index that
+/// is known to be committed.
 pub fn keep(
     backend: &Backend,
     stored: &mut StoredMember,
@@ -70,7 +72,8 @@ pub fn keep(
         commit: before.commit.max(committed),
     };
     stored.wal.append(Some(&state), entries).and_then(|()| stored.wal.sync())?;
-    // Applied entries are dropped from memory, since those of a long outage do not fit into it together.
+    // Applied entries are dropped from memory, since the entries that were missed during a long outage may
+    // not all fit into memory.
     let applied = stored.machine.applied().0;
     stored.log.entries.retain(|entry| applied < entry.index && entry.index < first.index);
     stored.log.entries.extend_from_slice(entries);

@@ -4,7 +4,10 @@
 //! The leader decides through the log; the rules are in [`crate::joining`]. This module has the damaged
 //! member's side.
 //!
-//! | step | `repair.json` | after a crash |
+//! The *record* is the file `repair.json`. It has the member list, and the stage of this member's last
+//! repair.
+//!
+//! | step | stage in the record | after a crash |
 //! |---|---|---|
 //! | the member finds damage, or that a majority has other data | `leaving` | the next start sends the request |
 //! | it requests the repair from the leader, and keeps running meanwhile if it can | | the next start sends the request |
@@ -59,7 +62,7 @@ use crate::membership::is_learner;
 use crate::waits::{self, QUORUM_BACKOFF, Work};
 use crate::{CorruptionHost, MembershipHost, ProposalError, corruption};
 
-/// How long the leader waits for the repair of a member with other data before it raises `CORRUPT`.
+/// How long the leader waits for the repair of a diverged member before it raises `CORRUPT`.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a member checks for damage, and whether the other members have changed.
@@ -108,7 +111,8 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
     /// The data directory.
     fn data_dir(&self) -> datadir::DataDir;
 
-    /// With a reason, refuses requests for keys with that error. With None, serves them again.
+    /// With `Some`, refuses all requests for keys, and gives `reason` as the error. With `None`, serves them
+    /// again.
     fn refuse_keys(&self, reason: Option<&str>);
 
     /// Runs `work` on a thread that may block.
@@ -132,7 +136,8 @@ pub struct Repairs {
     process: u64,
     /// When the repair of this member counts as blocked, unless it is granted before.
     blocked_at: OnceLock<Duration>,
-    /// The comparison before a snapshot has found a difference, for which no alarm may be raised yet.
+    /// True if the comparison of hashes before a snapshot has found that members differ. There may be no
+    /// alarm for that difference yet, so this flag makes the `corruption` controller compare all members.
     pub(crate) has_found_difference: AtomicBool,
     /// Notified when damage is recorded.
     noted: Notify,
@@ -246,7 +251,8 @@ pub(crate) fn suspect(host: &impl RepairHost) -> bool {
 pub(crate) fn resume(host: &impl RepairHost) -> bool {
     let settings = host.settings();
     let mut record = host.files().read_record();
-    // The operator has made a new cluster of this directory, or has replaced its data.
+    // An unfinished repair is void if the operator has made a new cluster of this directory, or has replaced
+    // its data.
     let is_void = settings.force_new_cluster
         || record.in_stage(Stage::Leaving).is_some()
             && (record.cluster, record.member) != (host.engine().cluster_id(), host.id());
@@ -375,11 +381,12 @@ pub(crate) async fn record_members(host: &impl RepairHost) {
     let cluster = host.cluster();
     let Some(own) = cluster.members.get(&host.id()) else { return };
     let before = host.repairs().record.lock().clone();
-    // A lone member without the flag needs no record, unless it has one already.
+    // A lone member without `--auto-repair` needs no record, unless it has one already (`member` is then not
+    // 0).
     if cluster.members.len() == 1 && before.member == 0 && !host.settings().auto_repair {
         return;
     }
-    // A voter that is being repaired still counts among the voters.
+    // The successor of a damaged voter is a learner until its repair ends, but counts among the voters here.
     let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let record = RepairRecord {
         voters: cluster.voters().len() + usize::from(returning.is_some()),
@@ -398,7 +405,8 @@ pub(crate) async fn record_members(host: &impl RepairHost) {
     }
 }
 
-/// Keeps in the record the members of the cluster that has gone on without this member. It blocks for a sync.
+/// Stores the member list of `cluster_info` in the record, when the cluster has continued without this member
+/// and so has a newer list. The call blocks until the file is synced.
 pub fn record_newer_members(host: &impl RepairHost, cluster_info: &ClusterInfo) {
     let Some(own) = cluster_info.members.iter().find(|own| own.id == host.id()) else { return };
     host.repairs().is_record_newer.store(true, Ordering::Release);
@@ -456,7 +464,8 @@ async fn finish(host: &impl RepairHost) {
 
 // ---- the leader
 
-/// True if the repair of a member with other data is under way, so that it needs no alarm `CORRUPT` for now.
+/// True if the member `id`, whose data differs from the majority's, is expected to repair itself, so that it
+/// needs no alarm `CORRUPT` for now.
 pub(crate) async fn is_expected(host: &impl RepairHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(damaged) = cluster.members.get(&id).filter(|_| host.settings().auto_repair) else {
@@ -470,8 +479,10 @@ pub(crate) async fn is_expected(host: &impl RepairHost, id: u64) -> bool {
         return suspect(host);
     }
     for url in &damaged.peer_urls {
-        if let Some(repairs) = report_suspicion(host, url, id, host.settings().request_timeout()).await {
-            return repairs;
+        if let Some(can_be_repaired) =
+            report_suspicion(host, url, id, host.settings().request_timeout()).await
+        {
+            return can_be_repaired;
         }
     }
     // The member does not respond, and may have stopped for its repair.

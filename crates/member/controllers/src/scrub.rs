@@ -23,8 +23,9 @@ const STORE_STEP: usize = 256 << 10;
 /// The time in which a large store is read once.
 const STORE_TIME: Duration = Duration::from_secs(4 * 3600);
 
-/// A late step reads more to catch up, but for no more than this delay. A step must stay short, since it
-/// keeps a read transaction open, and a stopping member waits for the step.
+/// A step reads in proportion to the time since the previous step, so a late step catches up. That time
+/// counts only up to this limit. A step must stay short, since it keeps a read transaction open, and a
+/// stopping member waits for the step.
 const MAX_DELAY: Duration = Duration::from_secs(8);
 
 /// A step reads this many times more bytes of the WAL than of the store, since the WAL is read sequentially.
@@ -77,9 +78,9 @@ pub trait ScrubHost: RepairHost {
 pub struct Scrubber {
     log: LogReader,
     interval: Duration,
-    /// The time until the next pass.
+    /// The remaining pause before the next pass. It is zero during a pass.
     rest: Duration,
-    /// None between two passes.
+    /// Where the current pass continues. `None` between two passes.
     next: Option<Next>,
     /// The steps of this pass.
     steps: u32,
@@ -122,7 +123,7 @@ impl Scrubber {
             let bytes = step_bytes(host.engine().backend().file().disk_bytes(), elapsed);
             checked = checked.and_then(|()| self.check_part(host, from, bytes)).map(|more| self.next = more);
             if self.next.is_none() {
-                // The nominal duration of the pass that has just ended.
+                // The duration of the pass that has just ended, counting only the pauses after its steps.
                 let pass = pause * std::mem::take(&mut self.steps);
                 let until_due = (self.pass_began + MAX_CYCLE).saturating_sub(now);
                 self.rest = (pass * REST_FACTOR).min(until_due).max(self.interval);

@@ -12,14 +12,15 @@ pub enum AutoCompaction {
     /// All of it.
     #[default]
     Off,
-    /// The revisions of this time.
+    /// The revisions that are at most this old.
     Periodic(Duration),
     /// This number of the latest revisions.
     Revision(i64),
 }
 
-/// The part of a member's settings that controllers read. Each field has the name and the default of its
-/// flag. Fields with `serde(skip)` cannot be parsed directly from one flag, so the binary computes them.
+/// The part of a member's settings that controllers read. Each field is read from the flag that its comment
+/// names, and has the default of that flag. Fields with `serde(skip)` cannot be parsed directly from one
+/// flag, so the binary computes them.
 #[derive(Clone, Debug, Deserialize, SmartDefault)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct ControllerSettings {
@@ -44,7 +45,8 @@ pub struct ControllerSettings {
     /// `--force-new-cluster-drop-writes`: force a new cluster even without the newer writes that backups,
     /// members or replicas have.
     pub force_new_cluster_drop_writes: bool,
-    /// `--force-new-cluster` is given, but is left over from an earlier start and has been cleared.
+    /// `--force-new-cluster` is given, but is left over from an earlier start, so `force_new_cluster` has
+    /// been set to false.
     #[serde(skip)]
     pub is_force_ignored: bool,
     /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one
@@ -65,13 +67,14 @@ pub struct ControllerSettings {
     /// The peer URLs of `--join`.
     #[serde(skip)]
     pub join: Vec<String>,
-    /// `--rejoin-token`: see [`crate::joining::removed`].
+    /// `--rejoin-token`: names one deployment of the data directory, such as a pod. A removed member may join
+    /// again only with another token ([`crate::joining::removed`]).
     pub rejoin_token: String,
     /// The host in `client_urls` was not given, but taken from the machine's routes at the start.
     #[serde(skip)]
     pub is_client_host_detected: bool,
-    /// `--auto-repair`: a member with damaged data sets it aside and rejoins without it, and as leader grants
-    /// such repairs.
+    /// `--auto-repair`: a member with damaged data sets that data aside and rejoins empty. A leader with this
+    /// flag grants such repairs to other members.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
     #[serde(skip)]
@@ -79,13 +82,14 @@ pub struct ControllerSettings {
     /// The client port requires certificates.
     #[serde(skip)]
     pub has_client_certificates: bool,
-    /// `--metrics-tenant-names`: the metrics name tenants also for a caller who could not list them.
+    /// `--metrics-tenant-names`: the metrics show the names of tenants even to a caller who has no permission
+    /// to list tenants.
     pub metrics_tenant_names: bool,
     /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
     #[default(true)]
     pub strict_reconfig_check: bool,
     /// How long the only voter waits after a restart before it serves. If its data is an old disk image,
-    /// members that were added since can connect meanwhile, and so reveal that.
+    /// members that were added since can connect meanwhile, and so reveal that the data is outdated.
     #[serde(skip)]
     pub lone_start_delay: Duration,
     /// `--heartbeat-interval`: one tick of the raft clock.
@@ -98,11 +102,13 @@ pub struct ControllerSettings {
     /// `--pre-vote`.
     #[default(true)]
     pub pre_vote: bool,
-    /// The feature gate `QuorumShortcuts`.
+    /// The feature gate `QuorumShortcuts`: followers count themselves towards the quorum of a read or a
+    /// commit.
     #[serde(skip)]
     #[default(true)]
     pub quorum_shortcuts: bool,
-    /// `--snapshot-catchup-entries`: entries kept in the WAL behind a snapshot record.
+    /// `--snapshot-catchup-entries`: the number of already applied entries that the WAL and Raft's memory
+    /// keep for lagging followers.
     #[serde(rename = "snapshot-catchup-entries")]
     #[default(5_000)]
     pub catchup_entries: u64,
@@ -145,7 +151,8 @@ pub struct ControllerSettings {
     #[default(Duration::from_secs(5))]
     pub sum_interval: Duration,
     /// `--max-learners`: checked before a change is proposed, and by the leader, with its own flag, before
-    /// the change enters the log. A flag must not decide how an entry is applied.
+    /// the change enters the log. It is not checked when the entry is applied, because members with different
+    /// flags would then diverge.
     #[default(1)]
     pub max_learners: usize,
 }

@@ -37,12 +37,13 @@ use raft::{Body, Index, Message, NodeId, Snapshot};
 use self::outgoing::{Outgoing, RequestOutcome};
 use crate::compaction::CompactionProgress;
 
-/// The snapshots that are being sent or received. No other lock is taken under its locks.
+/// The snapshots that are being sent or received. No other lock is taken while one of these two mutexes is
+/// held.
 #[derive(Default)]
 pub struct Snapshots {
     outgoing: Mutex<Outgoing<OutgoingState>>,
-    /// The prepared states of the received snapshots that were passed to Raft, which may ignore them. The
-    /// value is `None` once its installation has begun.
+    /// The received snapshots that were passed to Raft, which may ignore them. Each has its *prepared* state,
+    /// the result of step 2 above. The state is `None` once its installation has begun.
     accepted: Mutex<BTreeMap<Index, Option<Prepared<'static>>>>,
 }
 
@@ -50,7 +51,7 @@ pub struct Snapshots {
 pub struct OutgoingState {
     /// A view of the store.
     pub view: StateSnapshot,
-    /// The layout of its database.
+    /// The measured layout of the database that is sent, which gives its size in advance.
     pub layout: Layout,
 }
 
@@ -73,7 +74,7 @@ pub enum SnapshotError {
 
 impl Snapshots {
     /// Handles Raft's request for a snapshot. If it returns true, the caller must call [`Snapshots::take`] on
-    /// another thread, or else [`Snapshots::fail`].
+    /// another thread. If the caller cannot do that, it must call [`Snapshots::fail`].
     pub fn request(&self, host: &impl Host, to: NodeId) -> bool {
         let outcome = self.outgoing.lock().request(to, host.now());
         if outcome == RequestOutcome::TooMany {
@@ -122,13 +123,14 @@ impl Snapshots {
         state
     }
 
-    /// Reports the result of a transfer to Raft. If Raft has requested another snapshot meanwhile, it then
-    /// repeats that request.
+    /// Reports the result of a transfer to Raft. If Raft has requested another snapshot during the transfer,
+    /// Raft repeats that request after this report.
     pub fn sent(&self, host: &impl Host, to: NodeId, arrived: bool) {
         self.outgoing.lock().ended(to, arrived, host.now());
         report(host, to, arrived);
         if arrived {
-            // The store records that a receiver has accepted a snapshot of it.
+            // Without this confirmation, the store would verify its compressed values while it sends the next
+            // snapshot.
             host.engine().backend().confirm_snapshot();
             append_no_op(host);
         }
@@ -146,7 +148,8 @@ impl Snapshots {
     ) -> Result<(), SnapshotError> {
         let snapshot = snapshot_in(&message);
         let index = snapshot.meta.index;
-        // Two leaders may send the same snapshot, and its file may be in use.
+        // Two leaders may send the same snapshot. The second copy is neither prepared nor discarded, since
+        // the file of the first may be in use.
         let is_known = self.accepted.lock().contains_key(&index);
         if index.0 <= host.engine().status().applied() {
             // The member has already applied this index, so Raft responds to the snapshot without installing
@@ -191,8 +194,8 @@ impl Snapshots {
         Ok(installed)
     }
 
-    /// Drops snapshots that Raft has not sent, and received ones that were installed or that the log has
-    /// overtaken. Returns the indexes of the latter, whose files the caller removes.
+    /// Drops stale outgoing snapshots that Raft has not sent, and received snapshots whose index this member
+    /// has applied. Returns the indexes of those received snapshots, whose files the caller removes.
     pub fn remove_stale(&self, host: &impl Host) -> Vec<Index> {
         self.outgoing.lock().remove_stale(host.now());
         self.remove_applied(Index(host.engine().status().applied()))

@@ -36,10 +36,10 @@ pub struct Directory {
     pub predecessor: Option<u64>,
     /// The last start had `--force-new-cluster`.
     pub was_forced: bool,
-    /// A forced start has yet to raise the revision.
+    /// A forced start has yet to raise the revision above the revisions of the old cluster.
     pub must_raise: bool,
-    /// The `--replica-of` from before the directory became a member. That flag is ignored while it names no
-    /// other source.
+    /// The *sources*, which are the URLs in `--replica-of`, from before the directory became a member. The
+    /// flag is ignored unless it names a source that is not in this list.
     pub former_sources: Vec<String>,
 }
 
@@ -62,7 +62,8 @@ pub struct Flags<'a> {
     pub has_backup_url: bool,
     /// `--allow-empty-start`.
     pub allow_empty_start: bool,
-    /// Another machine has the first address of `--join`, and reads the backups for all initial members.
+    /// This machine is not the first one in `--join`. Only the first machine restores the backups, on behalf
+    /// of all initial members.
     pub is_after_first: bool,
 }
 
@@ -80,7 +81,8 @@ pub enum StepResult {
     UnreadableBackups(String),
     /// The cluster has admitted this machine as a member.
     Admitted,
-    /// The cluster has moved from these machines to the members at these peer URLs.
+    /// The cluster has left this machine and its former peers. The list has the peer URLs of its present
+    /// members.
     Moved(Vec<String>),
     /// The repair cannot be granted: a quorum may need the damaged data, or the machine has no data and its
     /// cluster has been replaced.
@@ -117,7 +119,8 @@ pub enum Step {
     AwaitBackups,
     /// Find out whether `--force-new-cluster` is left over from the last start, and is to be ignored.
     CheckForceFlag,
-    /// Make the member a cluster of its own, or finish that by raising the revision.
+    /// Perform a forced start, which makes the member a cluster of its own. If an earlier forced start has
+    /// yet to raise the revision, complete it.
     Force,
     /// Set the database aside, because etcd's folders were emptied.
     Empty,
@@ -133,7 +136,7 @@ pub enum Step {
     Promote,
     /// Make a replica a member of its cluster.
     JoinWithData,
-    /// Make a member a replica.
+    /// Turn a member into a replica.
     Retire,
     /// Run as an initial member of a new cluster.
     Bootstrap,
@@ -152,7 +155,8 @@ impl Step {
     pub fn needs(self, flags: Flags<'_>) -> Option<Action> {
         match self {
             Step::Bootstrap | Step::Join | Step::Resume | Step::Follow => Some(Action::Start),
-            // With the flag, the process may only be inspecting a copy. Otherwise the step itself checks
+            // With `--force-new-cluster`, the operator may just want to inspect a copy of the directory, so
+            // `Action::Inspect` suffices here. For a real forced start, the step itself checks
             // `Action::Force`.
             Step::Force if flags.force_new_cluster => Some(Action::Inspect),
             Step::Force => Some(Action::Start),

@@ -28,8 +28,9 @@ use crate::membership::versions;
 /// from the WAL.
 const CATCH_UP_BYTES: usize = 4 << 20;
 
-/// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long
-/// before, so this covers only a thread that has failed. At 10 Mbit/s, 30 GB take seven hours.
+/// How long Raft waits for the result of a snapshot transfer before it counts the snapshot as lost. Even a
+/// slow transfer reports its result earlier: at 10 Mbit/s, 30 GB take seven hours. So this limit matters only
+/// if the transfer's thread has failed.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(12 * 3600);
 
 /// The files of a member besides its database.
@@ -50,7 +51,8 @@ pub trait DataDirectory {
     /// requests ([`LogMatch`]) decides nothing.
     fn check_wal(&self, metadata: &[u8]) -> Result<(), Self::Error>;
 
-    /// Installs the snapshot that the WAL refers to, if there is one, and removes the files of all others.
+    /// Installs the snapshot that the WAL refers to, if there is one, and removes the files of all other
+    /// snapshots.
     fn finish_install(&self, backend: &Backend, snapshot: Option<&SnapshotMeta>) -> Result<(), Self::Error>;
 }
 
@@ -77,7 +79,7 @@ pub enum StartupError {
     /// The WAL cannot be read or created.
     #[error("{0}")]
     Wal(#[from] WalError),
-    /// The WAL is not a member's.
+    /// The WAL's metadata, which should hold the member ID and the cluster ID, cannot be decoded.
     #[error("unreadable metadata: {0}")]
     Metadata(#[from] prost::DecodeError),
     /// The data in the database is invalid for the state machine.
@@ -152,8 +154,8 @@ pub fn recover<D: DataDirectory>(
     let metadata = Metadata::decode(log.metadata.as_slice()).map_err(StartupError::Metadata)?;
     let id = metadata.node_id();
     let cluster_id = metadata.cluster_id();
-    // The database records the last request that it has applied. The WAL belongs to it if it has the same
-    // request.
+    // The database records the last request that it has applied. The WAL belongs to this database if the WAL
+    // has the same request.
     let position = backend.log_position().map_err(|error| StartupError::Machine(error.into()))?;
     match LogMatch::of(position, log.last_request.as_ref()) {
         LogMatch::Same => {}
@@ -209,8 +211,8 @@ pub fn raft_config(settings: &ControllerSettings, id: u64, seed: u64) -> raft::C
     }
 }
 
-/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)`. A member that had
-/// lost entries continues its recovery.
+/// Restores Raft from the `recovered` WAL, which continues after the entry `(index, term)`. If an earlier run
+/// found that this member had lost log entries, the member still does not vote until it has caught up.
 pub fn restore_node(
     config: raft::Config,
     machine: &Machine,
@@ -230,6 +232,8 @@ pub fn restore_node(
     // `history` describes the last terms of the log. Members compare it, to detect logs of different clusters
     // with the same IDs.
     node.compare_logs(history);
+    // With these shortcuts, a follower that forms a quorum with its leader commits and reads in one round
+    // trip.
     node.use_quorum_shortcuts(settings.quorum_shortcuts);
     node.set_request_timeout(settings.request_timeout(), settings.heartbeat);
     lost_entries::resume(state, &mut node);

@@ -27,8 +27,8 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     let tenants = cluster.tenancy.tenants();
     // The tenant as it will be after the change, or None for a removal.
     let changed = tenants.check_proposal(&request).map_err(TenantError::Invalid)?;
-    // A new tenant and a write rate need the support of all members. Other changes only continue what is in
-    // use already.
+    // Creating a tenant or setting a write rate requires that all members support tenants. Other changes need
+    // no such check, because they only alter or remove a tenant that exists already.
     if request.write_rate.is_some_and(|rate| rate > 0) || tenants.named(&request.name).is_none() {
         require_all(host, Capability::Tenancy).await.map_err(TenantError::Unsupported)?;
     }

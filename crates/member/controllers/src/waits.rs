@@ -32,9 +32,9 @@ pub enum Work {
     ChangeOfRole,
     /// The request for this member's repair.
     Repair,
-    /// The proposal that asks for a full backup, after a member was found to differ.
+    /// The proposal that asks for a full backup, after a member was found to have different data.
     FullBackupRequest,
-    /// A snapshot for a member, which may be this one.
+    /// Sending a snapshot to the member with this ID. With the local member's ID, receiving a snapshot.
     Snapshot(u64),
     /// The promotion of a learner that has caught up.
     Promotion(u64),
@@ -58,8 +58,8 @@ struct Wait {
 }
 
 impl Waits {
-    /// Records the result of an attempt. Returns the error if the work has just exceeded the grace period,
-    /// and is to be logged.
+    /// Records the result of an attempt. Returns the error only for the first failure after the work has been
+    /// failing for [`GRACE`], so that the caller logs it once.
     fn note(&self, work: Work, error: Option<String>, term: u64, now: Duration) -> Option<String> {
         let mut waits = self.0.lock();
         // Forgets the failures of earlier terms, and those of this work if it has just succeeded.
@@ -90,8 +90,10 @@ pub async fn retry<T, E: Display, Attempt: Future<Output = Result<T, E>>>(
 /// Records the result of an attempt: its error, or None after a success.
 pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>) {
     let error = error.map(ToString::to_string);
-    let begun = member.phases().waits.note(work, error, member.raft().term(), member.now());
-    if let Some(reason) = begun.and_then(|error| describe(&member.cluster(), member.id(), work, &error)) {
+    let error_to_log = member.phases().waits.note(work, error, member.raft().term(), member.now());
+    if let Some(reason) =
+        error_to_log.and_then(|error| describe(&member.cluster(), member.id(), work, &error))
+    {
         tracing::warn!(reason, "waiting to retry");
     }
 }

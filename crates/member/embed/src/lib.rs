@@ -2,8 +2,8 @@
 //!
 //! This is the only place where a member is assembled from `server` and `web`. The `cairn` binary,
 //! `cairn dev` and the tests all use it. It leaves the process to its caller: it installs no signal handler,
-//! never exits, and changes no limit. Log events go to the caller's `tracing` subscriber, if there is one. A
-//! process can run any number of members.
+//! never exits, and changes no resource limit of the process. Log events go to the caller's `tracing`
+//! subscriber, if there is one. A process can run any number of members.
 //!
 //! A member has its own threads and runtimes. The async methods of [`Handle`] work on any executor.
 //!
@@ -50,7 +50,8 @@ impl Config {
     /// # Errors
     /// A port cannot be bound.
     pub fn local(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
-        // Port 0 lets the system choose a free port. The two flags leave address and port reuse off.
+        // Port 0 lets the system choose a free port. The two `false` arguments leave address and port reuse
+        // off.
         let bind = || transport::bind((Ipv4Addr::LOCALHOST, 0).into(), false, false);
         let urls =
             |socket: &TcpListener| socket.local_addr().map(|address| vec![format!("http://{address}")]);
@@ -143,9 +144,10 @@ pub fn start_with<T>(
     let ports = MemberPorts::new(Arc::clone(&member), listeners, ports, move || {
         set_serving.send_replace(true);
     });
-    let closed = ports.clone();
-    server.send_clients_away_with(move || closed.close());
-    // The callback's result is returned to the caller together with the handle.
+    // When the member stops, its ports are closed to clients before any stream is ended.
+    let ports_to_close = ports.clone();
+    server.send_clients_away_with(move || ports_to_close.close());
+    // The result of `before_serving` is returned to the caller together with the handle.
     let prepared = before_serving();
     let served = server.serve(move |shard| -> Serving {
         let ports = ports.clone();
@@ -276,7 +278,8 @@ impl Handle {
         self.server = None;
     }
 
-    /// Stops the member if it still runs. The result can wait until the database is closed.
+    /// Stops the member if it still runs. Returns a value with which the caller can wait until the database
+    /// is closed.
     fn shut_down(&mut self) -> Option<server::Closing> {
         let server = self.server.take()?;
         if self.failures.get_mut().first_so_far().is_some() {

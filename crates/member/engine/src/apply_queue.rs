@@ -1,9 +1,9 @@
 //! The entries and snapshots that wait to be applied, and who applies them.
 //!
-//! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few
-//! puts or updates committed applies them itself, which saves their clients two thread switches. Jobs that
-//! may take long or must wait for room are left to the thread "apply".
-//! A job that any thread may apply is called *quick*.
+//! Like Raft, the replicated state is behind a lock, and has one writer at a time. A thread that finds a few
+//! committed puts or single-key updates applies them itself, which saves their clients two thread switches.
+//! Jobs that may take long, or must wait for room in the write buffer, are left to the thread "apply". A job
+//! that any thread may apply is called *quick*.
 
 use std::collections::VecDeque;
 
@@ -15,18 +15,19 @@ use raft::{Entry, EntryKind, Snapshot};
 use crate::apply_worker::ApplyWorker;
 use crate::host::{Host, Pause};
 
-/// The largest job that any thread may apply: entries, and their bytes.
+/// The most entries in a quick job.
 const QUICK_ENTRIES: usize = 4;
+/// The most bytes that the entries of a quick job have together.
 const QUICK_BYTES: usize = 64 << 10;
 
-/// The jobs that a thread applies before it returns to its own work.
+/// The most quick jobs that a thread applies before it returns to its own work.
 const MAX_QUICK_JOBS: usize = 64;
 
 /// A job for the writer of the replicated state: a part of [`raft::Ready`].
 pub(crate) enum ApplyJob {
     /// Apply these entries.
     Committed(Vec<Entry>),
-    /// Replace the state by this snapshot of another member, whose record is in the log.
+    /// Replace the state by this snapshot of another member, whose installation the log already records.
     Install(Snapshot),
 }
 
@@ -103,8 +104,8 @@ impl ApplyQueue {
         self.arrived.notify_all();
     }
 
-    /// Returns and clears the flag that the thread "apply" was woken. A simulator polls this flag, since its
-    /// threads do not wait on the condition variable.
+    /// Takes the wake-up call of the thread "apply": returns whether that thread was woken, and clears the
+    /// flag. A simulator polls this flag, since its threads do not wait on the condition variable.
     pub fn take_call(&self) -> bool {
         std::mem::take(&mut self.waiting.lock().was_woken)
     }

@@ -21,8 +21,9 @@ use crate::leases;
 use crate::lost_leader;
 use crate::proposal::{Applying, ProposalResult, RequestId, internal_proposal};
 
-/// A run ends once its events have this many bytes. A short entry can produce large events, as with a put
-/// that keeps its value, and the write buffer frees space only between runs.
+/// A run ends once its events have this many bytes. The size of the entries would be no bound: a short put
+/// with `ignore_value` writes the key's whole value again. The bound is needed because the worker waits for
+/// room in the write buffer only between runs.
 const RUN_BYTES: usize = 8 << 20;
 
 /// The only writer of the replicated state, and the results of the present run.
@@ -119,8 +120,8 @@ impl ApplyWorker {
         self.seal(host);
         // Planted: etcd-decision-unflushed.
         if std::mem::take(&mut self.has_queried_etcd) && !planted::is("etcd-decision-unflushed") {
-            // The WAL does not record the decision, and after a crash no etcd member may be left to query
-            // again.
+            // The outcome that etcd's members have reported is flushed at once. The WAL does not record it,
+            // and after a crash there might be no etcd member left to query again.
             engine.backend.flush_all().map_err(Failure::Backend)?;
         }
         engine.status.set_applied(last.0);
@@ -137,8 +138,9 @@ impl ApplyWorker {
         Ok(count)
     }
 
-    /// Applies one entry and collects its results. `clock` holds the time at which the previous entry ended,
-    /// and is advanced, so that measuring needs one clock read per entry.
+    /// Applies one entry and collects its results. `now` is the time at which the run began. `clock` holds
+    /// the time at which the previous entry ended, and is advanced, so that measuring needs one clock read
+    /// per entry.
     fn apply_entry<H: Host>(
         &mut self,
         host: &H,
@@ -219,7 +221,7 @@ impl ApplyWorker {
 
     /// Keeps a result for its shard, if a client of this member may be waiting for it.
     fn keep_result(&mut self, member: u64, id: RequestId, result: ProposalResult) {
-        // No client waits here for proposals of other members, or of the member itself.
+        // No client waits here for an internal proposal, whose ID is 0, or for a proposal of another member.
         if id.0 == 0 || !id.may_be_of(member) {
             return;
         }
@@ -267,7 +269,8 @@ fn raise_no_space<H: Host>(host: &H) {
         action: AlarmAction::Activate.into(),
         alarm: AlarmType::Nospace.into(),
     };
-    // Refused only if the member stops, or if too much waits; then the next write proposes it again.
+    // The inbox refuses the proposal only if the member is stopping, or if too many proposals are queued. The
+    // next write then proposes the alarm again.
     let _ = engine.inbox.submit(&mut vec![internal_proposal(&alarm, None, Caller::default())], None);
     drive(host);
 }

@@ -30,14 +30,14 @@ pub fn commit<H: Host>(host: &H, entries: Vec<Entry>) {
     engine.apply_queue.push(ApplyJob::Committed(entries));
 }
 
-/// Queues a snapshot for [`Host::install`]. Its record must be durable in the WAL.
+/// Queues a snapshot for [`Host::install`]. The WAL's record of this snapshot must be durable already.
 pub fn commit_snapshot<H: Host>(host: &H, snapshot: Snapshot) {
     let engine = host.engine();
     engine.status.set_committed(snapshot.meta.index.0);
     engine.apply_queue.push(ApplyJob::Install(snapshot));
 }
 
-/// Publishes a change of term, leader or role.
+/// Publishes a change of term, leader or role. `now` is the new state.
 pub fn set_leadership<H: Host>(host: &H, now: Leadership) {
     let engine = host.engine();
     let before = engine.status.leadership();

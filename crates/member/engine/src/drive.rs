@@ -38,13 +38,13 @@ impl Drop for BreakOnPanic<'_> {
     }
 }
 
-/// How often a thread runs Raft in a row before it returns to its own work. Other threads rarely add inputs
-/// fast enough to reach this.
+/// The most times in a row that a thread runs Raft before it returns to its own work. Other threads rarely
+/// add inputs fast enough to reach this.
 const MAX_RUNS: usize = 16;
 
-/// Gives raft all inputs that wait, unless another thread does so, and has committed entries applied. Must
-/// not be called with a lock that applying needs. Without Raft the inputs are left to
-/// [`Host::inputs_waiting`].
+/// Passes all waiting inputs to Raft, unless another thread is doing so. Then applies the committed entries,
+/// or wakes the thread "apply" for those that may take long. Must not be called with a lock that applying
+/// needs. An engine without Raft leaves the inputs in the inbox, and calls [`Host::inputs_waiting`].
 pub fn drive<H: Host>(host: &H) {
     while drive_briefly(host) {}
 }
@@ -61,7 +61,8 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     };
     for _ in 0..MAX_RUNS {
         if engine.inbox.is_empty() {
-            // Only the thread that has run Raft last is certain to see the jobs that Raft has queued.
+            // Only the thread that has run Raft last is certain to see all apply jobs that Raft has queued,
+            // so that thread applies the quick ones.
             return apply_quick(host);
         }
         host.pause(Pause::Step);
@@ -69,9 +70,9 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
         if engine.broken.load(Ordering::Acquire) {
             return false;
         }
-        let breaks = BreakOnPanic(engine);
+        let panic_guard = BreakOnPanic(engine);
         run_raft(host, &mut node);
-        drop(breaks);
+        drop(panic_guard);
         // Other threads may run raft while this one sends.
         drop(node);
         host.pause(Pause::Step);
@@ -80,8 +81,8 @@ pub(crate) fn drive_briefly<H: Host>(host: &H) -> bool {
     true
 }
 
-/// Raft's state. Waits for the thread that runs raft, so it must not be called there. Without Raft it is the
-/// state of a follower that has only committed entries, and none in memory.
+/// Raft's state. This waits for the node's lock, so a thread that is running Raft must not call it. An engine
+/// without Raft reports the state of a follower that has only committed entries, and none in memory.
 pub fn status<H: Host>(host: &H) -> Status {
     query_raft(host, Raft::status).unwrap_or_else(|| {
         let engine = host.engine();
@@ -107,10 +108,11 @@ pub fn status<H: Host>(host: &H) -> Status {
     })
 }
 
-/// Queries Raft, if there is one. Waits for the thread that runs it, so it must not be called there.
+/// Queries Raft, if there is one. This waits for the node's lock, so a thread that is running Raft must not
+/// call it.
 pub fn query_raft<H: Host, T>(host: &H, query: impl FnOnce(&Raft) -> T) -> Option<T> {
     let result = query(host.lock(host.engine().node.as_ref()?).raft());
-    // Other threads left their inputs to the holder of the lock.
+    // Threads that failed to take the lock during the query rely on this thread to pass on their inputs.
     drive(host);
     Some(result)
 }
@@ -150,9 +152,9 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
 }
 
 /// Checks waiting membership changes against the present members, and drops those that would lose the quorum.
-/// A change that has waited behind another one was checked against the members before it, and two changes
-/// that each keep the quorum may lose it together. If the change was held for another member, its proposer
-/// gets a timeout, as in etcd.
+/// A change that has waited behind another change was checked against the member list from before that other
+/// change. Two changes that each keep the quorum may lose it together. If another member proposed the dropped
+/// change, that member is not notified, and its request times out, as in etcd.
 fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     let loses_quorum = |kind: EntryKind, data: &[u8]| {
         kind == EntryKind::ConfChange
@@ -161,7 +163,8 @@ fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
     for refused in inputs.proposals.extract_if(.., |own| loses_quorum(own.kind, &own.data)) {
         dropped(host.engine(), RequestId(refused.id), DropReason::ConfChangeInvalid);
     }
-    // The members have just changed, so the proposals that the node holds for other members are checked too.
+    // If a membership change has just been applied, the other members' proposals that wait in the node are
+    // checked too.
     if inputs.applied.iter().any(|(changes, _)| !changes.is_empty()) {
         node.drop_held(|entry| loses_quorum(entry.kind, &entry.data));
     }
@@ -170,7 +173,7 @@ fn recheck_changes<H: Host>(host: &H, node: &mut Node, inputs: &mut Inputs) {
 /// Carries out a `Ready`. Nothing here blocks: slow work is queued for its own thread.
 fn handle_ready<H: Host>(host: &H, raft: &Raft, ready: Ready) {
     let engine = host.engine();
-    // First, since a member that no longer leads must not confirm reads.
+    // A change of leadership is published first, since a member that no longer leads must not confirm reads.
     if let Some(SoftState { leader, role, term }) = ready.soft_state {
         let leader = leader.map_or(0, |leader| leader.0);
         set_leadership(host, Leadership { term: term.0, leader, leads: role == RoleKind::Leader });

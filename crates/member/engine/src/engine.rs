@@ -32,7 +32,7 @@ pub struct Engine {
     pub(crate) inbox: Inbox,
     /// Held by the thread that runs raft. `None` if the host gets committed entries elsewhere.
     pub(crate) node: Option<Mutex<Node>>,
-    /// Set if a thread has panicked while it ran raft, which must not be used again.
+    /// Set if a thread has panicked while it ran raft. `node` must then not be used again.
     pub(crate) broken: AtomicBool,
     pub(crate) log_queue: Queue<LogJob>,
     /// Set while the WAL exceeds its size limit.
@@ -45,9 +45,10 @@ pub struct Engine {
     waiting_reads: Mutex<Vec<(Index, ReadId)>>,
     /// The term in which this member, as the leader, decides when leases expire.
     primary_term: AtomicU64,
-    /// The time at which this member last learned of another leader.
+    /// The time at which this member last learned of a change of the leader.
     pub(crate) leader_changed: Mutex<Option<Duration>>,
-    /// The last leader that was lost, until the requests that were sent to it have been failed.
+    /// The leader that this member has lost most recently. It is remembered until the requests that were sent
+    /// to it have been ended with an error.
     pub(crate) lost_leader: Mutex<Option<LostLeader>>,
     /// The election timeout in ticks.
     pub(crate) election_ticks: u64,
@@ -67,7 +68,7 @@ pub struct Parts<N = Node> {
     pub shared: Shared,
     /// Raft.
     pub node: N,
-    /// Threads that serve clients.
+    /// The number of shards, which are the threads that serve clients.
     pub shards: usize,
     /// The limits of the pipeline.
     pub settings: Settings,
@@ -181,8 +182,8 @@ impl Engine {
         self.inbox.set_waits(waits);
     }
 
-    /// How this member must react to having been blocked for these times, such as by declining the
-    /// leadership.
+    /// How this member must react to having been blocked for the durations in `waits`, such as by declining
+    /// the leadership.
     pub fn consequences(&self, waits: Waits) -> Stall {
         waits.consequences(self.election_ticks, self.status.is_leader(), self.status.is_alone())
     }
@@ -212,8 +213,8 @@ impl Engine {
         &self.mailboxes
     }
 
-    /// The term in which this member became the primary for leases, which decides their expiry. Valid only
-    /// while it is the primary.
+    /// The term in which this member became the *primary*: the leader that decides when leases expire. Valid
+    /// only while this member is the primary.
     pub fn primary_term(&self) -> Term {
         Term(self.primary_term.load(Ordering::Acquire))
     }

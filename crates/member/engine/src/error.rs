@@ -1,6 +1,7 @@
 //! The errors of a member's requests.
 
-/// Failures of this member alone. Rejections, in contrast, are the same on every member.
+/// Why a request has failed at this member. A command that the state machine rejects is not reported here,
+/// since that outcome is the same on every member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
     /// No member leads at the moment; nothing entered the log.
@@ -20,7 +21,7 @@ pub enum Error {
     TimeoutLeaderTransfer,
     /// This member does not lead.
     NotLeader,
-    /// The member cannot become leader: it is no voter, or no member.
+    /// The target of a leadership transfer is a learner, or is not in the cluster.
     BadTransferee,
     /// Too many committed entries are not applied, or too many proposals wait.
     TooManyRequests,

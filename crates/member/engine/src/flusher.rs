@@ -15,7 +15,7 @@ use crate::log_writer::LogJob;
 #[derive(Clone, Copy, Debug)]
 pub struct FlushPolicy {
     /// The age at which applied changes are flushed even if they are few. It limits what a restart has to
-    /// replay. The log has all of these changes, so no data depends on it.
+    /// replay. The log has all of these changes, so no data is lost with any age.
     pub max_age: Duration,
     /// The number of applied entries between two snapshot records. A snapshot record marks in the WAL the
     /// index up to which the store is durable.
@@ -37,10 +37,10 @@ impl Flusher {
         Flusher { flushed_at: now, last_record: 0 }
     }
 
-    /// Flushes if that is due, or `at_once`. Returns what was flushed, and how long it took.
+    /// Flushes if a flush is due, or if `at_once` is set. Returns what was flushed, and how long it took.
     ///
     /// # Errors
-    /// The member must stop.
+    /// The flush has failed. The member must then stop.
     pub fn flush_if_due<H: Host>(
         &mut self,
         host: &H,
@@ -76,7 +76,7 @@ impl Flusher {
 
 /// Writes a snapshot record, since everything up to the flushed index is durable in the store, and lets the
 /// log drop older segments, except for the entries kept for followers. The record has the configuration at
-/// exactly that index; the present one may be newer.
+/// exactly the flushed index, although Raft's present configuration may be newer.
 fn write_snapshot_record<H: Host>(host: &H, policy: &FlushPolicy, flushed: &Flushed) {
     let engine = host.engine();
     let conf_state = flushed.conf_state.as_deref().and_then(apply::snapshot::conf_state_of);

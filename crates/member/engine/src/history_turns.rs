@@ -1,9 +1,9 @@
 //! Decides which watch stream of a shard reads past events from the database next.
 //!
 //! A step of reading history takes up to some milliseconds. If a thousand streams are behind, as after a
-//! restart of their clients, each of them is ready to take one, and all other connections of the thread would
-//! wait for a thousand steps. So streams take turns: one step is permitted each time that all ready tasks and
-//! sockets have been served.
+//! restart of their clients, every one of these streams is ready to take a step, and all other connections of
+//! the thread would wait for a thousand steps. So streams take turns: one step is permitted each time that
+//! all ready tasks and sockets have been served.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -22,7 +22,8 @@ pub(crate) struct HistoryTurns {
 }
 
 impl HistoryTurns {
-    /// True if the stream may take a step now. Else it waits for its turn.
+    /// If the stream is permitted to take a step, uses up that permission and returns true. Otherwise adds
+    /// the stream to those that wait, and returns false.
     pub(crate) fn take(&mut self, stream: StreamId) -> bool {
         let is_permitted = self.permitted.remove(&stream);
         if !is_permitted {

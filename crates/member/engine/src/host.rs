@@ -34,9 +34,10 @@ pub trait Host: Sized {
     /// Raft has refused a message.
     fn refused(&self, from: NodeId, why: Refusal);
 
-    /// This member's [`Raft::recovery`], in which it has lost log entries and does not vote, has begun,
-    /// changed or ended. Before this call returns, the host records on disk whether a recovery is under way.
-    /// If it finds that record at the next start, it calls [`crate::Node::begin_recovery`].
+    /// This member's [`Raft::recovery`] has begun, changed or ended. A member is in recovery while it lacks
+    /// log entries that it has acknowledged, and does not vote meanwhile. Before this call returns, the host
+    /// records on disk whether a recovery is under way. If it finds that record at the next start, it calls
+    /// [`crate::Node::begin_recovery`].
     fn recovery_changed(&self, recovery: Option<Recovery>);
 
     /// True if one of the peers is an etcd member.
@@ -47,10 +48,10 @@ pub trait Host: Sized {
         true
     }
 
-    /// Queries the other members whether etcd has accepted the learner that this entry adds. The log does not
-    /// show that, since etcd applies its own limit on learners ([`apply::UndecidedConfChanges`]). Only the
-    /// thread "apply" calls this. It blocks for some round trips, or for seconds if a member does not
-    /// respond.
+    /// Queries the other members to learn whether the members that run etcd have accepted the learner that
+    /// this entry adds. The log does not show their decision, since etcd enforces its own limit on learners
+    /// when it applies the entry ([`apply::UndecidedConfChanges`]). Only the thread "apply" calls this. It
+    /// blocks for some round trips, or for seconds if a member does not respond.
     fn query_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
         Evidence::NO_ETCD
     }
@@ -100,7 +101,7 @@ pub trait Host: Sized {
     /// The number of watchers of one shard has changed.
     fn watchers_changed(&self, before: watch::Counts, now: watch::Counts);
 
-    /// The error for a request that was made at `since` and has timed out.
+    /// Returns the error to report for a request that was made at `since` and has timed out.
     fn timeout(&self, since: Duration) -> Error;
 
     /// The index after which replicas or backups still need the entries of the log.
@@ -114,8 +115,8 @@ pub trait Host: Sized {
     /// thread.
     fn inputs_waiting(&self) {}
 
-    /// Called at each tick. Returns the ticks for which the thread of a shard has been blocked, as by a read
-    /// of the database.
+    /// Called at each tick. Returns the number of ticks for which the thread of a shard has been blocked, for
+    /// example by a read of the database.
     fn shard_stall(&self) -> u64 {
         0
     }
@@ -172,6 +173,6 @@ pub struct Synced {
     pub writing: Duration,
     /// The time of the sync.
     pub syncing: Duration,
-    /// The time to encode the snapshot record, if there was one.
+    /// The time spent encoding the WAL record that marks a snapshot, if the batch had one.
     pub encoding_record: Option<Duration>,
 }

@@ -12,8 +12,8 @@ use crate::stall::Waits;
 /// The default of [`crate::Settings::inbox_bytes`].
 pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
 
-/// A closure that reports something to Raft, such as an unreachable peer or the entries that it has
-/// requested.
+/// A closure that reports something to Raft, such as an unreachable peer, or that provides the log entries
+/// that Raft has requested.
 pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 
 /// The inputs for Raft, in the order in which [`crate::Node::feed`] passes them on.
@@ -39,7 +39,8 @@ pub struct Inputs {
     pub ticks: u64,
     /// Proposals of this member's clients, in order of arrival.
     pub proposals: Vec<Proposal>,
-    /// Proposals of replicas, whose clients do not wait here.
+    /// Proposals that replicas have relayed to this member. Their clients wait for the results at the
+    /// replicas.
     pub relayed: Vec<Entry>,
     /// The member to which the leadership is to be transferred.
     pub transfer: Option<NodeId>,
@@ -50,8 +51,9 @@ pub struct Inputs {
 /// The inputs that wait. Any thread adds to them; call [`crate::drive`] afterwards.
 pub struct Inbox {
     inner: Mutex<Inner>,
-    /// The bytes of proposals that may wait. Messages have half of this limit, which is more than a leader
-    /// has in flight to one follower. Further messages are dropped, and Raft sends them again.
+    /// The bytes of proposals that may wait. The waiting messages have a separate limit of half as many
+    /// bytes, which is more than a leader has in flight to one follower. Messages above that limit are
+    /// dropped, and Raft sends them again.
     max_bytes: usize,
 }
 
@@ -204,9 +206,9 @@ impl Inbox {
         self.add(|inputs| inputs.transfer = Some(to));
     }
 
-    /// Adds ticks of the clock. If several calls wait, only the largest number counts, so that a process that
-    /// was paused does not campaign at once. `stalled` means that the process has not run for an election
-    /// timeout or more.
+    /// Adds ticks of the clock. If this method is called several times before Raft runs, only the largest
+    /// `ticks` counts, so that a process that was paused does not campaign at once. `stalled` means that the
+    /// process has not run for an election timeout or more.
     pub fn tick(&self, ticks: u64, stalled: bool) {
         self.add(|inputs| {
             inputs.ticks = inputs.ticks.max(ticks);

@@ -10,7 +10,8 @@ use crate::host::Host;
 use crate::lost_leader;
 use crate::proposal::{internal_caller, internal_proposal};
 
-/// The committed entries that may wait to be applied before new proposals are refused (etcd's number).
+/// The largest *gap*, which is the number of entries that are committed but not yet applied. Beyond it, new
+/// proposals are refused. etcd has the same limit.
 pub const MAX_GAP: u64 = 5_000;
 
 /// The most leases revoked in one tick: if very many expire together, clients' proposals must still find
@@ -21,9 +22,9 @@ const REVOKES_PER_TICK: usize = 2_000;
 const CHECKPOINTS_PER_TICK: usize = 1_000;
 
 /// The number of leases that may be revoked while `gap` entries are committed and not applied, and `revoking`
-/// revocations are proposed and not applied. Clients are refused at [`MAX_GAP`], which revocations alone must
-/// not reach when a slow sync commits them all at once. Uncommitted entries of clients do not count, or many
-/// writers would stop all expiry.
+/// revocations are proposed and not applied. A slow sync can commit all proposed revocations at once, and
+/// they must not fill the gap up to [`MAX_GAP`], at which clients are refused. So they may use only half of
+/// it. Uncommitted entries of clients do not count, because many writers could otherwise stop all expiry.
 fn revocation_limit(gap: u64, revoking: usize) -> usize {
     let waiting = gap.max(revoking as u64);
     let room = usize::try_from((MAX_GAP / 2).saturating_sub(waiting)).unwrap_or(usize::MAX);
@@ -32,8 +33,9 @@ fn revocation_limit(gap: u64, revoking: usize) -> usize {
 
 const _: () = assert!(REVOKES_PER_TICK as u64 <= MAX_GAP / 2);
 
-/// Adds a tick of time for raft, as [`crate::Inbox::tick`] does. A leader also proposes to revoke expired
-/// leases, and checkpoints of others. Call [`crate::drive`] afterwards.
+/// Adds a tick of time for raft, as [`crate::Inbox::tick`] does. `stalled` means that the process has not run
+/// for an election timeout or more. A leader also proposes the revocations of expired leases, and the
+/// checkpoints that are due for other leases. Call [`crate::drive`] afterwards.
 pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
     engine.inbox.tick(1, stalled);
@@ -43,7 +45,9 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
         return;
     }
     let now = host.now();
-    // While this member is blocked, as by a slow disk, renewals may be waiting in it, so no lease may expire.
+    // While this member is blocked, as by a slow disk, renewals may be waiting in its queues, so no lease may
+    // expire. `waits` has the times for which it has been blocked, and `consequences` derives what it must
+    // suspend.
     let stall = engine.consequences(engine.status.waits());
     // Planted: waits-count.
     if stall.pauses_leases && !planted::is("waits-count") {
@@ -60,7 +64,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     let term = engine.primary_term();
     let committed = engine.status.committed();
     let applied = engine.status.applied();
-    // With these indexes the lessor expires no lease whose renewal may be waiting for entries to be applied.
+    // A renewal may be waiting until the committed entries are applied. The lessor gets both indexes, so that
+    // it does not expire a lease during such a wait.
     lessor.record_backlog(now, committed, applied);
     // A cluster that is fenced for the promotion of a replica refuses all writes, including revocations.
     let limit =
@@ -77,7 +82,8 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     drop(lessor);
     host.leases_expired(proposals.len());
     proposals.extend(checkpoints(&due, term, engine.settings.checkpoints_per_entry));
-    // Refused only if the member stops, or if too much waits. The next ticks propose them again.
+    // The inbox refuses the proposals only if the member stops, or if too many proposals are queued. Later
+    // ticks then propose them again.
     let _ = engine.inbox.submit(&mut proposals, None);
 }
 
@@ -108,7 +114,8 @@ pub fn checkpoint_all_leases<H: Host>(host: &H) {
     let term = engine.primary_term();
     let left = lessor.last_checkpoints(host.now());
     drop(lessor);
-    // Refused only if the member stops, or if too much waits. Then the next leader starts with full times.
+    // The inbox refuses the proposals only if the member stops, or if too many proposals are queued. The next
+    // leader then starts the leases with their full TTLs.
     let mut proposals = checkpoints(&left, term, engine.settings.checkpoints_per_entry).collect();
     let _ = engine.inbox.submit(&mut proposals, None);
     drive(host);
@@ -120,8 +127,8 @@ pub fn checkpoint_all_leases<H: Host>(host: &H) {
 pub(crate) fn term_begun<H: Host>(host: &H, term: Term) {
     let engine = host.engine();
     let mut lessor = engine.shared.lessor.lock();
-    // Checked under the lock, since a leader that steps down publishes that before it takes the lock to
-    // demote the lessor.
+    // The leadership is checked under the lessor's lock. A leader that steps down first updates `status`, and
+    // then takes this lock to demote the lessor. So a promotion cannot follow that demotion.
     if engine.status.is_leader() && engine.status.term() == term.0 && !lessor.is_primary() {
         lessor.promote(host.now());
         engine.set_primary_term(term);

@@ -69,7 +69,7 @@
 //! # What a node adds to a raft
 //!
 //! - A leader whose disk does not respond for an election timeout transfers its leadership to a member whose
-//!   disk is known to be faster. If all disks are slow there is none, and it stays.
+//!   disk is known to be faster. If all disks are slow, it remains the leader.
 //! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it
 //!   ([`Stall`]).
 //! - Proposals of other members wait while no leader accepts them.
@@ -91,13 +91,14 @@
 //! | waiting reads | ending read rounds |
 //! | inbox, queues, mailboxes | adding and taking items |
 //!
-//! Only the thread "apply" and [`status`] block on one of the first two locks. All other threads use
-//! `try_lock` and leave if it fails, since the holder checks for new work after it has released the lock.
+//! Only the thread "apply" and [`status`] block on the lock of the apply worker or of the node. All other
+//! threads use `try_lock` and leave if it fails, since the holder checks for new work after it has released
+//! the lock.
 //!
 //! # What a host must do
 //!
 //! A host must stop the member after a failed write: if a [`raft::Persist`] is not durable, no later one may
-//! be. It must also pass another [`raft::Config::seed`] at every start.
+//! be. The host must also pass a new [`raft::Config::seed`] at every start.
 
 mod apply_queue;
 mod apply_worker;

@@ -25,8 +25,9 @@ pub enum LogJob {
         meta: SnapshotMeta,
         /// Followers may still need the entries after this one.
         release_to: Index,
-        /// An active follower is known to need the entries after this index. They are kept unless they are
-        /// larger than the database, in which case a snapshot costs less.
+        /// An active follower is known to need the entries after this index, which may lie before
+        /// `release_to`. These entries are kept too, unless they are larger than the database, in which case
+        /// sending a snapshot costs less.
         needed_after: Option<Index>,
     },
 }
@@ -38,6 +39,7 @@ struct Batch {
     last: Option<PersistId>,
     /// The index up to which the WAL may drop entries afterwards.
     release_to: Option<Index>,
+    /// The time spent encoding snapshot records; `None` if the batch has no such record.
     encoding_record: Option<Duration>,
     must_sync: bool,
     /// Whether the batch records a snapshot that was received from the leader.
@@ -120,8 +122,8 @@ impl LogWriter {
         if let Some(index) = release_to {
             host.discard(self.wal.release_to(index)?);
         }
-        // No request waits now, so this is the time to create the next segment, which a batch would otherwise
-        // wait for.
+        // The requests of this batch no longer wait for this thread, so create the next segment now.
+        // Otherwise a later batch would have to wait for its creation.
         self.wal.prepare()?;
         host.engine().is_log_too_large.store(self.excess(host).is_some(), Ordering::Relaxed);
         host.log_is_busy(false);
@@ -129,8 +131,8 @@ impl LogWriter {
     }
 
     /// If the WAL exceeds its size limit, the index up to which entries must be dropped, even if followers
-    /// need them. The limit is a quarter of the quota, or the size of the stored data if that is more. Such a
-    /// follower gets a snapshot, which is smaller.
+    /// need them. The limit is a quarter of the quota, or the size of the stored data if that is more. A
+    /// follower that needs the dropped entries gets a snapshot, which is smaller than the WAL.
     fn excess<H: Host>(&self, host: &H) -> Option<Index> {
         let engine = host.engine();
         let quota = engine.shared.quota.limit().unwrap_or(apply::quota::DEFAULT_BYTES);
@@ -175,9 +177,9 @@ impl LogWriter {
                 // over its size limit.
                 let needed =
                     needed_after.filter(|index| wal.size_after(*index) <= host.engine().backend.size());
-                let wanted = needed.map_or(release_to, |needed| needed.min(release_to));
+                let unneeded_up_to = needed.map_or(release_to, |needed| needed.min(release_to));
                 let excess = self.excess(host).map(|excess| excess.min(meta.index));
-                batch.release_to = Some(wanted).max(excess);
+                batch.release_to = Some(unneeded_up_to).max(excess);
             }
         }
         Ok(())

@@ -32,8 +32,8 @@ pub(crate) fn follow<H: Host>(host: &H, before: Leadership, now: Leadership) {
     }
 }
 
-/// Starts the countdown, once the first entry of the current term is applied and all results up to there are
-/// posted.
+/// Starts counting ticks, if `term` is still the current term. Call it once the first entry of `term` is
+/// applied, and the results up to that entry are in the shards' mailboxes.
 pub(crate) fn term_begun(engine: &Engine, term: Term) {
     if let Some(lost) = &mut *engine.lost_leader.lock()
         && engine.status.term() == term.0
@@ -51,6 +51,8 @@ pub(crate) fn tick<H: Host>(host: &H) {
     *ticks += 1;
     let may_forward = *id != engine.id && host.is_connected(NodeId(*id));
     if !may_forward || *ticks > engine.election_ticks {
+        // The shards then fail the requests that went to a leader before the time `at`, and still have no
+        // result.
         engine.mailboxes.iter().for_each(|mailbox| mailbox.post_lost(*at));
         *lost = None;
     }

@@ -19,8 +19,9 @@ use crate::proposal::{ProposalResult, RequestId};
 /// The size of an event without its record.
 const EVENT_OVERHEAD: usize = 128;
 
-/// The largest weight of one deletion of many keys. The write buffer holds those keys anyway, and if the
-/// mailbox dropped the deletion, each stream would have to read them from history.
+/// The most bytes that one deletion of many keys counts toward the limit of a mailbox (see [`weight`]). The
+/// write buffer holds those keys anyway, and if the mailbox dropped the deletion, each stream would have to
+/// read them from history.
 const DELETIONS_WEIGHT: usize = 1 << 20;
 
 /// The bytes that these events count toward the limit of a mailbox.
@@ -36,8 +37,8 @@ const MAX_UNWANTED_BATCHES: usize = 256;
 /// The queue between the member's threads and one shard.
 pub struct Mailbox {
     inner: Mutex<Inner>,
-    /// The bytes of events that may wait. A shard that is further behind reads them from history, so no event
-    /// is lost.
+    /// The bytes of events that may wait. If more arrive, the waiting events are dropped and the shard reads
+    /// them from history, so no event is lost.
     max_bytes: usize,
     /// The ids of the shard's first and last request in this process; 0 before the first.
     first_request: AtomicU64,
@@ -70,7 +71,7 @@ pub struct Mail {
     /// The leader has changed: requests that waited for a leader are proposed, and read rounds that went to
     /// the previous leader are repeated.
     pub(crate) leader: bool,
-    /// Requests that went to a leader before this time and have no result are lost.
+    /// If a request was sent to a leader before this time and has no result yet, it is lost.
     pub(crate) lost_before: Option<Duration>,
     /// The member is stopping: streams end.
     pub(crate) stopping: bool,
@@ -135,8 +136,9 @@ impl Mailbox {
         }
     }
 
-    /// Calls `put` to post events up to `revision`, or a notice to skip to it. If the shard has no watch
-    /// streams, only the revision is recorded. `put` returns whether to wake the shard.
+    /// Calls `put`, which posts either the events up to `revision` or a notice to read them from history. If
+    /// the shard has no watch streams, only the revision is recorded. `put` returns whether to wake the
+    /// shard.
     fn post_watched(&self, revision: i64, put: impl FnOnce(&mut Mail, &Interest) -> bool) {
         let waker = {
             let inner = &mut *self.inner.lock();

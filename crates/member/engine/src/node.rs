@@ -25,7 +25,8 @@ pub struct Node {
     unsynced: VecDeque<UnsyncedWrite>,
     /// The last hard state that was given to the disk, by this process or an earlier one.
     written: HardState,
-    /// The last committed change of the configuration whose commit index is not yet given to the disk.
+    /// The index of the last committed configuration change, until a hard state whose commit index covers it
+    /// is given to the disk.
     unwritten_change: Option<Index>,
     applied: Index,
     /// The last index that was returned to be applied or installed.
@@ -38,14 +39,14 @@ pub struct Node {
     max_backlog: Option<usize>,
     /// The last acknowledgement of entries, while the backlog delays it.
     pub(crate) withheld: Option<Message>,
-    /// Ticks for which entries have waited to be applied while none was.
+    /// The number of ticks for which committed entries have waited without any entry being applied.
     pub(crate) apply_stall: u64,
     /// For how long the member had been blocked at the last tick, as measured by the host.
     waits: Waits,
     /// Set once the member has begun to stop. It then declines the leadership.
     is_leaving: bool,
-    /// Set until this index is applied: the last committed configuration change that was in the log at the
-    /// start. Before that, this member does not know whether it is the only voter.
+    /// The index of the last committed configuration change that was in the log at the start, or `None` once
+    /// that index is applied. Until then, this member does not know whether it is the only voter.
     membership_known_at: Option<Index>,
     /// Proposals of other members that no leader accepts at the moment, and when they came.
     held: Vec<(Entry, Duration)>,
@@ -68,7 +69,7 @@ struct UnsyncedWrite {
 #[derive(Debug)]
 struct Unconfirmed {
     entries: Vec<Entry>,
-    /// An entry that was appended after the commit.
+    /// The index of the empty entry that was appended after the change was committed.
     proof: Index,
     /// The tick at which it was appended.
     since: u64,
@@ -121,8 +122,9 @@ impl Node {
     /// Otherwise a member that applies more slowly than the others would keep ever more of the log in memory.
     /// `bytes` must not exceed [`raft::Limits::applying_bytes`].
     ///
-    /// From half of `bytes` on, acknowledgements are withheld. A leader whose window is the other half then
-    /// sends nothing that would be dropped.
+    /// From half of `bytes` on, the node withholds its acknowledgements. So if the leader's window of
+    /// unacknowledged entries is at most half of `bytes`, the leader stops sending before any entry would be
+    /// dropped.
     pub fn limit_backlog(&mut self, bytes: usize) {
         self.max_backlog = Some(bytes);
     }
@@ -138,7 +140,8 @@ impl Node {
         self.max_backlog.is_some_and(|most| self.backlog_bytes >= most)
     }
 
-    /// Continues the recovery of an earlier process: see [`Raft::begin_recovery`].
+    /// Declares that this member may lack entries that it has acknowledged, because an earlier process did
+    /// not finish recovering them: see [`Raft::begin_recovery`].
     pub fn begin_recovery(&mut self) {
         self.raft.begin_recovery();
     }
@@ -175,9 +178,10 @@ impl Node {
 
     /// Passes the inputs to Raft, at the time `now` of a monotonic clock. Call [`Node::ready`] afterwards.
     ///
-    /// The report of a stall comes first, and messages come before ticks: a message that waited during a
-    /// stall counts before an election timeout ends. A transfer comes after the proposals, since a leader
-    /// accepts none during one.
+    /// The order matters. `inputs.stalled`, the report that the whole process was paused, comes first.
+    /// Messages come before ticks, so that Raft sees a message that has waited during the pause before the
+    /// ticks end an election timeout. A leadership transfer comes after the proposals, since a leader accepts
+    /// no proposals during a transfer.
     pub fn feed(&mut self, inputs: Inputs, now: Duration) {
         if inputs.stalled {
             self.raft.stalled();
@@ -218,6 +222,8 @@ impl Node {
         inputs.calls.into_iter().for_each(|call| call(&mut self.raft));
         (0..inputs.ticks).for_each(|_| self.tick());
         self.propose_held(now);
+        // `relayed` has the proposals that replicas have sent to this member. Their clients wait at the
+        // replicas.
         if !inputs.relayed.is_empty() {
             match self.accepts(&inputs.relayed) {
                 true => self.raft.propose(inputs.relayed.into_iter().map(proposal_without_waiter).collect()),
@@ -241,7 +247,8 @@ impl Node {
         self.now += 1;
         self.apply_stall += u64::from(self.applied < self.last_returned);
         self.raft.tick();
-        // A leader whose disk does not respond delays the whole cluster, unless all disks are as slow.
+        // A leader whose disk does not respond delays the whole cluster. `hand_over` transfers the leadership
+        // if another voter's disk is known to be faster.
         if self.stall().wal_hangs {
             self.raft.hand_over();
         }
@@ -307,9 +314,9 @@ impl Node {
         let change = ready.committed.iter().rfind(|entry| entry.is_conf_change());
         self.unwritten_change = change.map(|entry| entry.index).or(self.unwritten_change);
         if let Some(persist) = &mut ready.persist {
-            // Raft treats the commit index as a hint, which a power cut may lose. But members that restart
-            // without the last change need a quorum of the configuration before it, which may be gone for
-            // good.
+            // Raft does not sync the commit index, so a power cut may lose it. A member that restarts without
+            // knowing that a configuration change is committed needs a quorum of the previous members, who
+            // may be gone for good. So the write that first records this commit is synced.
             let commit = persist.hard_state.map_or(Index(0), |hard_state| hard_state.commit);
             persist.must_sync |= self.unwritten_change.take_if(|index| *index <= commit).is_some();
             if persist.must_sync {
@@ -353,9 +360,9 @@ impl Node {
     ///
     /// The proof is an empty entry that is appended after the commit, and is then committed itself. That
     /// entry travels with the leader's commit index, and every member, including etcd, writes and syncs both
-    /// together. The members before the change commit both entries, so a new member that does not run yet
-    /// delays nothing. A removed member may stop before it responds, so the wait lasts at most an election
-    /// timeout.
+    /// together. The change and the proof are both committed by a quorum of the old configuration, so a new
+    /// member that does not run yet delays nothing. A removed member may stop before it responds, so the wait
+    /// lasts at most an election timeout.
     fn confirm(&mut self, mut committed: Vec<Entry>) -> Vec<Entry> {
         let leads = self.raft.leader() == Some(self.id);
         let Some(Unconfirmed { entries, proof, since }) = &mut self.unconfirmed else {

@@ -21,8 +21,8 @@ pub const MAX_SHARDS: usize = 255;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The mask of the counter. A *count* is a request ID without its shard: the member's 16 bits and the
-/// counter.
+/// The mask of the 40-bit counter within a *count*. A count is a request ID without its shard: the member's
+/// 16 bits, followed by the counter.
 const COUNT: u64 = (1 << 40) - 1;
 
 impl RequestId {
@@ -32,16 +32,16 @@ impl RequestId {
         Self(count << 8 | shard as u64)
     }
 
-    /// The start of a shard's count, made from a random number.
+    /// A shard's first count, made from a random number.
     ///
-    /// `--max-request-bytes` limits requests with their ids, so these must be as long as etcd's: ten bytes as
-    /// a varint if the first of a member's 16 bits is set, else nine.
+    /// `--max-request-bytes` limits the size of a request including its ID, so an encoded ID must be as long
+    /// as etcd's. As a varint, it has ten bytes if the highest of the member's 16 bits is set, else nine.
     pub fn first(random: u64, member: u64) -> u64 {
         // The counter's top bit is set, so that the ID is long even if the member's 16 bits are all zero.
         (member & 0xffff) << 40 | 1 << 39 | random >> 25
     }
 
-    /// The next count. After 2⁴⁰ it starts again.
+    /// The next count. The counter wraps around at 2⁴⁰, and the member's bits stay.
     pub fn next(count: u64) -> u64 {
         count & !COUNT | (count + 1) & COUNT
     }
@@ -66,8 +66,8 @@ impl RequestId {
 /// The result of a proposal.
 #[derive(Debug)]
 pub enum ProposalResult {
-    /// The proposal was applied, with the same outcome on every member. The times are known if it was applied
-    /// here.
+    /// The proposal was applied, with the same outcome on every member. The second field has the timing, if
+    /// this process has applied the entry itself.
     Applied(Result<Reply, Rejection>, Option<Applying>),
     /// The proposal is in no log, or its outcome is unknown to this member.
     Failed(Error),
@@ -131,7 +131,7 @@ mod tests {
                 assert!(names.insert(id), "{id:?} names two requests");
             }
         }
-        // What the member proposes itself is named so, and no shard waits for it.
+        // `u64::MAX` is the ID of the member's own proposals, for which no shard waits.
         assert!(!names.contains(&RequestId(u64::MAX)));
         assert_eq!(RequestId(u64::MAX).shard(), MAX_SHARDS);
     }

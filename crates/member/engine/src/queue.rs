@@ -2,8 +2,8 @@
 
 use parking_lot::{Condvar, Mutex};
 
-/// A queue without a limit of its own. Raft limits what is in it: it accepts a limited number of bytes that
-/// are not committed, and of entries that are committed and not applied.
+/// A queue without a limit of its own. Raft bounds the contents instead: Raft limits both the bytes that are
+/// not committed yet, and the committed entries that are not applied yet.
 pub struct Queue<T> {
     inner: Mutex<Inner<T>>,
     arrived: Condvar,
@@ -50,8 +50,8 @@ impl<T> Queue<T> {
         std::mem::take(&mut self.inner.lock().items)
     }
 
-    /// Moves all items into `items`, and waits while there are none. False once the queue is closed and
-    /// empty.
+    /// Waits until the queue has items, and then swaps all of them into `items`, which must be empty. Returns
+    /// false once the queue is closed and empty.
     pub fn take(&self, items: &mut Vec<T>) -> bool {
         let mut inner = self.inner.lock();
         while inner.items.is_empty() {

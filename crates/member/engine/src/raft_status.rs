@@ -76,8 +76,8 @@ impl RaftStatus {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// For how long the member had been blocked on its disks, threads and peers at the last tick. The value
-    /// for applying is the current one.
+    /// The ticks for which the member has been blocked on its disks, threads and peers. The field `apply` is
+    /// current, and the other fields are from the last tick.
     pub fn waits(&self) -> Waits {
         Waits { apply: self.apply_stall.load(Ordering::Relaxed), ..*self.waits.lock() }
     }
@@ -108,8 +108,8 @@ impl RaftStatus {
         self.alone.store(alone, Ordering::Release);
     }
 
-    /// True if a linearizable read that has arrived by now needs no round: the only voter has applied all
-    /// that it has committed.
+    /// True if a linearizable read that has arrived by now needs no read round, because this member is the
+    /// only voter, and has applied all that it has committed.
     pub(crate) fn can_read_locally(&self) -> bool {
         let index = self.local_read_index.load(Ordering::Acquire);
         index != 0 && self.applied() >= index
@@ -130,12 +130,14 @@ impl RaftStatus {
         Some(self.disputed.load(Ordering::Relaxed)).filter(|id| *id != 0)
     }
 
-    /// True if this follower forms a quorum with its leader, and uses that to commit and read in one round
-    /// trip: see [`raft::Raft::completes_quorum`].
+    /// True if this follower and its leader alone are a quorum, as in a cluster of three, and the follower
+    /// uses that to commit and read in one round trip: see [`raft::Raft::completes_quorum`].
     pub fn completes_quorum(&self) -> bool {
         self.completes_quorum.load(Ordering::Relaxed)
     }
 
+    /// Publishes what limits or extends this member's vote: whether it completes a quorum, is recovering, or
+    /// disputes its leader.
     pub(crate) fn set_voting(&self, raft: &raft::Raft) {
         self.completes_quorum.store(raft.completes_quorum(), Ordering::Relaxed);
         self.recovering.store(raft.recovery().is_some(), Ordering::Relaxed);

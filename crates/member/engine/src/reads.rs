@@ -25,7 +25,8 @@ const MIN_GAP: Duration = Duration::from_millis(4);
 /// read's wait divided by it.
 const OVERLAP: u32 = 16;
 
-/// The reads that wait. `R` is the reader; times are of a monotonic clock.
+/// The reads that wait. `R` is the handle through which a read gets its result. Times are from a monotonic
+/// clock.
 pub(crate) struct Reads<R> {
     /// The waiting reads, in the order of their arrival.
     waiting: Vec<Read<R>>,
@@ -33,7 +34,7 @@ pub(crate) struct Reads<R> {
     last: u64,
     /// When the last round began, while its result is outstanding.
     outstanding_since: Option<Duration>,
-    /// Set after a round that failed: the next one does not start at once.
+    /// Set after a round that failed: the next one waits for a call of [`Reads::repeat`].
     is_paused: bool,
     /// While a round is delayed: when the delay began, and how many reads waited for that round at the last
     /// call of [`Reads::defers_round`].
@@ -79,7 +80,8 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
         }
     }
 
-    /// The number of reads that a round confirms.
+    /// The number of waiting reads that `round` *covers*: those that arrived before it began, and that its
+    /// result can therefore confirm.
     fn covered_by(&self, round: u64) -> usize {
         self.waiting.partition_point(|read| read.round <= round)
     }

@@ -4,8 +4,8 @@
 //! without any lock. One task per shard, the *dispatcher*, exchanges batches of requests and results with the
 //! member's other threads. The *hub* has the shard's watchers.
 
-// The table of waiters is used for every request. Its hasher has no random seed, so its order is the same in
-// every run.
+// The table of waiters is used for every request. `HashMap` is allowed here because its hasher has no random
+// seed, so the order of iteration is repeatable.
 #![allow(clippy::disallowed_types)]
 
 use std::cell::RefCell;
@@ -25,8 +25,8 @@ use crate::proposal::{ProposalResult, RequestId};
 use crate::reads::{REPEAT_AFTER, Reads};
 use crate::waiter::Waiter;
 
-/// How often the dispatcher checks its mailbox in a row before the thread's other tasks run.
-const MAX_RUNS: usize = 16;
+/// The most times in a row that the dispatcher checks its mailbox before the thread's other tasks run.
+const MAX_MAILBOX_CHECKS: usize = 16;
 
 /// The bytes of requests that may wait for a leader before further ones are refused.
 const MAX_POSTPONED_BYTES: usize = 32 << 20;
@@ -37,9 +37,9 @@ const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a request that [ignores the usual one](Waiter::ignores_request_timeout).
 const LONGEST_WAIT: Duration = Duration::from_secs(60 * 60);
 
-/// Replaces [`LONGEST_WAIT`] for a request that was probably lost, as a multiple of the request timeout. The
-/// request still waits, since a former leader that resumes may forward it.
-const LOST_WAIT: u32 = 4;
+/// If such a request was probably lost, it waits for this many request timeouts instead of [`LONGEST_WAIT`].
+/// It does not fail at once, since a former leader that resumes may still forward it.
+const LOST_WAIT_FACTOR: u32 = 4;
 
 type Table<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
@@ -67,9 +67,11 @@ struct Local<A, R> {
     /// A reused buffer for the streams that have something to send.
     woken: Vec<StreamId>,
     stream_wakers: Table<StreamId, Waker>,
+    /// The watch streams that are behind, and wait for their *turn* to read one step of past events from the
+    /// database.
     history_turns: HistoryTurns,
     dispatcher: Option<Waker>,
-    /// True if the dispatcher was woken for new requests, and has not posted them yet.
+    /// True if the dispatcher was woken for new requests, and has not submitted them to the inbox yet.
     scheduled: bool,
     /// True if this thread has stopped running Raft to serve its own clients while inputs were left, and must
     /// continue soon.
@@ -115,9 +117,12 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Self { number, local: RefCell::new(local) }
     }
 
-    /// Runs the dispatcher: takes the mail, and posts new requests. `mail` is empty before and after it;
-    /// `waker` is woken when there is more to do. True if [`Shard::begin_turn`] is due once all ready tasks
-    /// and sockets of this thread were served: a read round waits for more reads, or a stream reads history.
+    /// Runs the dispatcher: empties the mailbox, and submits new requests to the inbox. `mail` is a buffer
+    /// that is empty before and after the call. `waker` is woken when there is more to do.
+    ///
+    /// Returns true if a read round waits for more reads, or a stream waits for its turn to read history. The
+    /// caller must then serve all ready tasks and sockets of this thread, call [`Shard::begin_turn`], and
+    /// poll again.
     pub fn poll<H: Host>(&self, host: &H, mail: &mut Mail, waker: &Waker) -> bool {
         assert!(
             mail.is_empty(),
@@ -126,7 +131,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         );
         self.local.borrow_mut().dispatcher = Some(waker.clone());
         let mut defers_round = None;
-        for _ in 0..MAX_RUNS {
+        for _ in 0..MAX_MAILBOX_CHECKS {
             if host.engine().mailboxes[self.number].take(mail, waker) {
                 self.open(mail, || host.now());
             } else if !self.flush(host, &mut defers_round) {
@@ -141,7 +146,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     }
 
     /// Lets the next stream that is behind read one step of history. To be called before [`Shard::poll`], if
-    /// all tasks and sockets of this thread that were ready at the last call have been served.
+    /// all tasks and sockets of this thread that were ready at the previous poll have been served.
     pub fn begin_turn(&self) {
         let local = &mut *self.local.borrow_mut();
         if let Some(stream) = local.history_turns.permit()
@@ -151,8 +156,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         }
     }
 
-    /// Sends the progress notifications that are due. For a short time after a progress request, called a
-    /// *burst*, a stream's watchers are notified whenever the revision moves. Call this after
+    /// Sends the progress notifications that are due. A *burst* is a short period after a progress request,
+    /// in which a stream's watchers are notified whenever the revision moves. Call this after
     /// [`Shard::poll`], and again after the time that it returns.
     pub fn send_bursts<H: Host>(&self, host: &H) -> Option<Duration> {
         let local = &mut *self.local.borrow_mut();
@@ -162,8 +167,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Some(next?.saturating_sub(now))
     }
 
-    /// The time at which [`Shard::poll`] must be called for the next read round, unless the last one ends
-    /// before.
+    /// The time at which [`Shard::poll`] must be called for the next read round, unless the round in flight
+    /// ends earlier.
     pub fn next_round(&self) -> Option<Duration> {
         self.local.borrow().reads.due().filter(|due| !due.is_zero())
     }
@@ -171,12 +176,13 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// Distributes the mail to the requests and watchers of this thread.
     fn open(&self, mail: &mut Mail, now: impl FnOnce() -> Duration) {
         let local = &mut *self.local.borrow_mut();
+        // A result without a waiter is dropped: its client has disconnected.
         for (id, result) in mail.results.drain(..) {
             if matches!(result, ProposalResult::Postponed) {
                 local.postpone(id);
             } else if let Some(waiter) = local.waiters.remove(&id) {
-                // No waiter is left if the client has disconnected. This request was applied here, so
-                // requests that were sent earlier and still have no result were probably lost.
+                // The second field of `Applied` is set if this process has applied the entry itself. Requests
+                // that were sent earlier and still have no result were then probably lost.
                 if let (ProposalResult::Applied(_, Some(_)), Some(sent)) = (&result, waiter.sent) {
                     local.lost_before = local.lost_before.max(sent);
                 }
@@ -190,6 +196,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             local.reads.finish(ReadId(id), result);
         }
         mail.publish_to(&mut local.hub);
+        // `mail.leader` means that the leader has changed.
         if std::mem::take(&mut mail.leader) {
             local.retry(now(), true, Duration::ZERO);
         }
@@ -263,7 +270,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         // Without Raft the host repeats lost rounds itself, and no change of leader reveals a lost proposal.
         let (repeat_after, longest_wait) = match host.engine().node {
             Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
-            None => (Duration::MAX, LOST_WAIT * limit),
+            None => (Duration::MAX, LOST_WAIT_FACTOR * limit),
         };
         let checks_timeouts = now.saturating_sub(local.timeouts_checked_at) >= TIMEOUT_CHECK_INTERVAL;
         // Requests are expired before the postponed ones are proposed again. A postponed request is in no
@@ -325,10 +332,10 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             // The hub's clock is not advanced while it has no streams.
             local.hub.tick(host.now());
         }
-        let waits_for = |hub: &Hub| (hub.counts().watchers, hub.interest().wants_every_revision());
-        let before = waits_for(&local.hub);
+        let demand = |hub: &Hub| (hub.counts().watchers, hub.interest().wants_every_revision());
+        let before = demand(&local.hub);
         let result = f(&mut local.hub);
-        if waits_for(&local.hub) != before {
+        if demand(&local.hub) != before {
             // The mailbox may hold events that were not wanted until now.
             local.schedule();
         }
@@ -382,8 +389,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             Ok(None) => {
                 local.stream_wakers.insert(stream, context.waker().clone());
                 if local.hub.has_more(stream) {
-                    // The stream has more history to read. It has no permit now, so `take` queues it for its
-                    // next turn.
+                    // The stream has more history to read. It is not the stream's turn now, so `take` only
+                    // queues it for a later turn.
                     local.history_turns.take(stream);
                     local.schedule();
                 }
@@ -438,7 +445,7 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Local<A, R> {
         self.waiters.retain(|_, waiter| !waiter.caller.is_cancelled());
         let late = self.waiters.extract_if(|_, waiter| {
             let limit = match waiter.caller.ignores_request_timeout() {
-                true if waiter.sent.is_some_and(|sent| sent < self.lost_before) => LOST_WAIT * limit,
+                true if waiter.sent.is_some_and(|sent| sent < self.lost_before) => LOST_WAIT_FACTOR * limit,
                 true => longest_wait,
                 false => limit,
             };
@@ -450,7 +457,8 @@ impl<A: Waiter<ProposalResult>, R: Waiter<Result<(), Error>>> Local<A, R> {
         }
     }
 
-    /// Ends requests that went to a leader which was lost later: their outcome is unknown.
+    /// Fails the requests that were sent before the time `before`: their leader is gone, so their outcome is
+    /// unknown. A request that ignores the request timeout is only notified, and keeps waiting.
     fn fail_lost(&mut self, before: Duration) {
         self.lost_before = self.lost_before.max(before);
         let ended = self.waiters.extract_if(|_, waiter| {

@@ -1,11 +1,14 @@
 //! Maps the time that a member has waited for a disk or a thread to the member's reactions. All thresholds
-//! are applied in [`Waits::consequences`].
+//! are applied in [`Waits::consequences`]. A member is *blocked* while it applies no committed entry although
+//! some wait, or while one of its shards is stuck.
 
 /// Election timeouts after which a blocked leader offers the leadership to the others. Blocked followers
 /// decline after one timeout, so the leadership moves only to a member that is not blocked.
 const LEADER_STALL: u64 = 3;
 
-/// Election timeouts after which a disk counts as hanging. Requests time out at about this point.
+/// Election timeouts after which the database's disk counts as hanging, and after which a member that waits
+/// for a disk refuses requests. Requests time out at about this point. The WAL's disk counts as hanging after
+/// one timeout.
 const DISK_STALL: u64 = 5;
 
 /// Election timeouts after which a blocked member refuses requests, if no disk is known to be the cause. This
@@ -37,7 +40,8 @@ pub struct Waits {
 pub struct Stall {
     /// The clock of leases stands still, as in a paused process, since their renewals may be waiting.
     pub pauses_leases: bool,
-    /// No checkpoints of leases are proposed, since they would pile up in the log.
+    /// No checkpoints (entries with the remaining TTLs of leases) are proposed, since they would pile up in
+    /// the log.
     pub skips_checkpoints: bool,
     /// The WAL's disk is reported as hanging, and `/readyz` fails. A leader hands over to a member with a
     /// faster disk.
@@ -66,9 +70,9 @@ impl Waits {
         // A full write buffer shows that the disk is the cause of the block.
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
-            // Leases pause after half an election timeout, but not for a single tick. The shortest TTL is
-            // longer than that time plus the delay with which the lease clock notices the pause, so no lease
-            // expires first.
+            // Leases pause once the member has been blocked for half an election timeout, and for at least
+            // two ticks. The shortest TTL is longer than that time plus the delay with which the lease clock
+            // notices the pause, so no lease expires before the pause begins.
             pauses_leases: blocked > 1 && lasts(blocked.saturating_mul(2), 1),
             skips_checkpoints: self.apply > 1,
             wal_hangs,

@@ -8,18 +8,19 @@ pub trait Waiter<T> {
     /// True if the client has disconnected.
     fn is_cancelled(&self) -> bool;
 
-    /// True if the caller has gone, although a task may still wait for the result. A proposal that is in no
-    /// log is then dropped.
+    /// True if the request's caller has gone. Unlike [`Waiter::is_cancelled`], this is also true if a task
+    /// that outlives the caller still waits for the result. The request's proposal is then dropped, unless it
+    /// is already in a Raft log.
     fn is_abandoned(&self) -> bool {
         self.is_cancelled()
     }
 
-    /// Reports that the proposal was probably lost with a leader. Called only for a waiter that ignores the
-    /// request timeout, and so keeps waiting.
+    /// Tells the waiter that its proposal was probably lost when the leader was lost. Called only for a
+    /// waiter that ignores the request timeout, and so keeps waiting.
     fn report_lost(&self) {}
 
-    /// True if the result matters however late it is, because the request must be undone if its client has
-    /// left by then.
+    /// True if the waiter needs the result even after the request timeout. That is the case for a request
+    /// whose effect must be undone if its client has left before the result arrives.
     fn ignores_request_timeout(&self) -> bool {
         false
     }

@@ -6,7 +6,7 @@ use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName};
 use service::Credentials;
 
-/// The name in a client's certificate, which the handshake has verified. The gateway puts it among the
+/// The name in a client's certificate, which the handshake has verified. The crate `web` puts it among the
 /// extensions of the client's requests. It identifies a user only with `--client-cert-auth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
@@ -14,8 +14,8 @@ pub struct ClientCertificate {
     pub common_name: String,
 }
 
-/// The client's address. The listener puts it among the extensions of the client's requests, except on a Unix
-/// socket.
+/// The client's address. The crate `web` puts it among the extensions of the client's requests, except on a
+/// Unix socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientAddress(pub SocketAddr);
 

@@ -27,8 +27,8 @@ const SLOWEST_PER_SLICE: usize = 10;
 /// The most bytes of all slices. An hour fits, unless it is full of slow requests with long keys.
 const MAX_BYTES: usize = 2 << 20;
 
-/// The most watches that are visited to find the one that is furthest behind, for a client that does not read
-/// its responses.
+/// If a client does not read its responses, the report names its watch that is furthest behind. At most about
+/// this many of its watches are searched.
 const VISITED_WATCHES: usize = 1_000;
 
 /// The slices of a process.
@@ -48,9 +48,10 @@ struct Slices {
 }
 
 impl History {
-    /// Adds what has happened since the last call to the current slice.
+    /// Brings the current slice up to date. `load` has the journals of all threads.
     pub(crate) fn update(&self, member: &Member, load: &Load) {
-        // This runs before the slices are locked: it locks shards, whose tasks may be waiting for the slices.
+        // `find_unread` must run before the slices are locked: it takes locks of shards, whose tasks may be
+        // waiting for the lock of the slices.
         let groups = find_unread(member);
         let mut slices = self.0.lock();
         let now = member.now();
@@ -62,7 +63,8 @@ impl History {
         }
     }
 
-    /// Completes the current slice, and forgets those that are too old or too many.
+    /// Completes the current slice, and drops the oldest slices while they are too old or all slices exceed
+    /// [`MAX_BYTES`].
     pub(crate) fn end_slice(&self, member: &Member, load: &Load) {
         self.update(member, load);
         let slices = &mut *self.0.lock();
@@ -78,8 +80,8 @@ impl History {
         }
     }
 
-    /// The measurements and the slowest requests of this process, without their causes. Do not call it on a
-    /// shard.
+    /// The measurements and the slowest requests of this process, without their causes. Do not call this
+    /// function on a shard.
     pub(crate) fn report(&self, member: &Member, load: &Load, request: &SlowRequest) -> SlowResponse {
         self.update(member, load);
         let period = Duration::from_secs(if request.seconds == 0 { 60 } else { request.seconds.into() });
@@ -125,8 +127,9 @@ impl History {
     }
 }
 
-/// Marks the connections whose clients do not read their responses. Returns one entry of the report (a
-/// *group*) for each of the few connections that have not read for the longest time.
+/// Finds the connections whose clients do not read their responses, and records in each connection for how
+/// long. Returns one entry of the report (a *group*) for each of the few connections that have not read for
+/// the longest time.
 fn find_unread(member: &Member) -> Vec<RequestGroup> {
     let unread = member.memory().budget().take_unread().into_iter();
     let mut unread =

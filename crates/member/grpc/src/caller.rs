@@ -31,7 +31,7 @@ pub(crate) struct Caller {
     pub(crate) has_valid_version: bool,
     /// `grpc-encoding`.
     pub(crate) encoding: Option<HeaderValue>,
-    /// Whether the client compresses its requests, and accepts such responses.
+    /// Whether the client both compresses its requests with gzip and accepts responses in gzip.
     pub(crate) wants_gzip: bool,
     pub(crate) wants_previews: bool,
     /// Whether a long response whose read fails midway is completed with padding. etcd's Go client needs
@@ -51,7 +51,7 @@ pub(crate) struct Caller {
     pub(crate) connection: Connection,
     /// The connection as `cairn clients` lists it.
     pub(crate) listed: Option<Arc<OpenConnection>>,
-    /// Whether `listed` has the user of these credentials.
+    /// Whether [`Caller::identify`] has already recorded this caller's user in `listed`.
     is_identified: AtomicBool,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) common_name: Option<String>,
@@ -85,6 +85,7 @@ impl Caller {
         Caller {
             listed,
             is_identified: AtomicBool::new(false),
+            // `Slow` is one of the methods of the Inspect service.
             is_inspection: method.service() == Method::Slow.service(),
             // The user agent alone does not prove etcd's Go client: a proxy written in Go has it too, and the
             // JSON gateway passes on any user agent.
@@ -112,8 +113,8 @@ impl Caller {
         }
     }
 
-    /// Shows `user` for this connection in `cairn clients`, unless it is empty. The credentials always mean
-    /// the same user, so this is done only once.
+    /// Shows `user` for this connection in `cairn clients`, unless `user` is empty. The credentials always
+    /// mean the same user, so this is done only once.
     pub(crate) fn identify(&self, user: &str) {
         if !user.is_empty()
             && !self.is_identified.swap(true, Ordering::Relaxed)

@@ -1,8 +1,9 @@
 //! Lets a call continue after the client has canceled it, if `service` has marked it as one that must finish.
 //!
-//! An entry stays in the log when its call is canceled, so a long write keeps its turn and its memory until
-//! it is applied. Otherwise clients with short deadlines could fill the log. A canceled write that has not
-//! been appended to any member's log yet is dropped ([`service::CallerLink`]).
+//! Canceling a write does not remove its entry from the Raft log. So a long write continues, and keeps its
+//! turn and its memory until the entry is applied. If the cancellation released them, clients with short
+//! deadlines could fill the log without any limit from the budget. A canceled write that has not been
+//! appended to any member's log yet is dropped ([`service::CallerLink`]).
 
 use futures_util::future::BoxFuture;
 

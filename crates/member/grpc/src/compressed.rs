@@ -65,7 +65,8 @@ pub(crate) fn message(framed: &[u8]) -> Result<Bytes, Status> {
     Ok(start(blocks.len())?.into_iter().chain(blocks).chain(end(&sum)).collect())
 }
 
-/// Compresses a body in which each message lies within one frame, or follows its preview.
+/// Compresses a body. Each of its messages must either lie within one frame, or be sent as the marker
+/// [`PREVIEW`], the preview, and the second copy.
 pub(crate) fn body(body: Body, flow: Flow) -> Body {
     let state = Compressor { body, flow, source: Bytes::new(), left: 0, sum: Crc::new(), last: None };
     let frames = futures_util::stream::unfold(Some(state), |state| async {
@@ -81,13 +82,13 @@ pub(crate) fn body(body: Body, flow: Flow) -> Body {
 struct Compressor {
     body: Body,
     flow: Flow,
-    /// The unread rest of the body's last frame. Each compressed piece holds a reference to it, which keeps
-    /// its memory reserved.
+    /// The unread rest of the body's last frame. Each compressed piece holds a reference to it (see
+    /// [`keeping`]), so the frame's memory stays reserved in the budget until that piece is dropped.
     source: Bytes,
     /// The bytes of the current message that are not compressed yet. `sum` is the checksum of those that are.
     left: usize,
     sum: Crc,
-    /// The trailers of the body.
+    /// The body's last frame, with its trailers, once it has been read.
     last: Option<Frame<Bytes>>,
 }
 
@@ -114,6 +115,7 @@ impl Compressor {
             }
             match message_start {
                 Some(message_start) => (self.source, self.left) = message_start,
+                // The second copy follows the preview, and begins with a prefix of its own.
                 None => _ = self.length().await?,
             }
             self.sum.reset();
@@ -135,7 +137,8 @@ impl Compressor {
         Ok(keeping(piece, self.source.clone()))
     }
 
-    /// Reads the prefix of the next message, and returns its length. Returns None for the marker [`PREVIEW`].
+    /// Reads the prefix of the next message, sets `left` to the message's length, and returns that length.
+    /// Returns None for the marker [`PREVIEW`].
     async fn length(&mut self) -> Result<Option<usize>, Status> {
         let prefix = self.read(PREFIX).await?;
         self.left = (&prefix[1..]).get_u32() as usize;
@@ -146,7 +149,8 @@ impl Compressor {
     async fn block(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
         let block = self.read(self.left.min(BLOCK)).await?;
         self.left -= block.len();
-        // `PACED_KEYS` is added so that even a short block is costly enough to be paced.
+        // Work that costs less than `PACED_KEYS` is not paced. That cost is added, so that even a short block
+        // is paced.
         self.flow.pace(admission::PACED_KEYS + block.len() / BYTES_PER_KEY).await;
         self.sum.update(&block);
         deflate(&block, out)

@@ -62,7 +62,7 @@ use message::{CheckRequest, CheckResponse, ListRequest, ListResponse, Serving};
 pub(crate) struct Health {
     /// The number of running defragmentations, or None if they do not affect the status.
     defragmentations: Option<watch::Receiver<usize>>,
-    /// The reasons why no keys are served.
+    /// The reasons why the member's gate refuses requests for keys. Empty while the gate is open.
     refusals: watch::Receiver<BTreeMap<GateCause, String>>,
 }
 
@@ -75,6 +75,7 @@ impl Health {
         }
     }
 
+    /// The current status of the server.
     fn now(&self) -> Serving {
         match &self.defragmentations {
             Some(running) if *running.borrow() > 0 => Serving::No,

@@ -32,9 +32,9 @@ const SHORT: usize = 4 << 10;
 /// The copies of a request that exist at a time: as received, as an entry, and in the buffer of the WAL.
 const COPIES: usize = 3;
 
-/// If a message inflates to more than it announces, the next attempt reserves this multiple of the memory.
-/// The budget lets a permit double without queuing, so with a factor of two a message could grow ahead of all
-/// waiting requests.
+/// If a message inflates to more than the length that its gzip trailer announces, the next attempt reserves
+/// this multiple of the memory. The factor must be above two: the budget lets a permit double without
+/// queuing, so a message that only doubled could keep growing ahead of all waiting requests.
 const GROWTH: usize = 4;
 
 /// Inflating this many bytes costs about as much as visiting one key.
@@ -124,9 +124,13 @@ impl Requests {
         };
         let budget = member.memory().budget();
         // While the request waits, it occupies at most the connection's HTTP/2 window.
-        let room = memory.fit(prefix.length, prefix.length.min(budget.window_of(connection)));
-        let waited =
-            transport::wait_for_memory((budget, connection), &mut self.body, PREFIX + prefix.length, room);
+        let reserving = memory.fit(prefix.length, prefix.length.min(budget.window_of(connection)));
+        let waited = transport::wait_for_memory(
+            (budget, connection),
+            &mut self.body,
+            PREFIX + prefix.length,
+            reserving,
+        );
         waited.await.map_err(overloaded)??;
         if let Memory::Request { permit, .. } = &memory
             && prefix.length >= SHORT
@@ -313,8 +317,9 @@ fn may_block_long(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-/// Holds the memory of a long request. Only writes also store the reservation in `call`, because a stream
-/// would keep it there until the stream closes.
+/// Holds the memory of a long request. A write also stores the reservation in `call`, which keeps it until
+/// the write is applied. Other calls do not, because the `call` of a stream would keep the memory until the
+/// stream closes.
 fn hold(call: &mut Call, memory: Option<RequestMemory>) -> Admitted {
     if matches!(call.method, Method::Put | Method::DeleteRange | Method::Txn) {
         call.memory.clone_from(&memory);

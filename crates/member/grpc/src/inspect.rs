@@ -5,10 +5,10 @@
 //! than a lookup responds in parts, so that its memory is bounded.
 //!
 //! The service keeps no data of its own. Each node of the index has the counts and the sizes of the versions
-//! below it, so the size of any prefix is one lookup, and unchanged nodes can be skipped. Long responses come
-//! in parts of a mebibyte. Nothing is held between two parts, so a slow client delays no compaction, but may
-//! get an error if a compaction overtakes it. There is no RPC for `cairn undo`, which uses ordinary
-//! transactions that compare revisions.
+//! below it, so the size of any prefix is one lookup. A search for changes can skip the nodes in which
+//! nothing has changed. Long responses come in parts of a mebibyte. Nothing is held between two parts, so a
+//! slow client delays no compaction, but may get an error if a compaction overtakes it. There is no RPC for
+//! `cairn undo`, which uses ordinary transactions that compare revisions.
 
 mod authors;
 mod browse;
@@ -68,8 +68,8 @@ const MAX_LIMIT: usize = 10_000;
 /// The most bytes of records in one response.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The cost that each read is charged, in keys. It is fixed, because the size of a response limits what these
-/// reads visit.
+/// The cost, in keys, that the budget charges for each call of [`read_on_worker`]. It is fixed, because the
+/// size of a response limits what these reads visit.
 const KEYS_PER_TURN: usize = 50_000;
 
 /// The flow of a call in the budget.
@@ -266,6 +266,7 @@ pub(crate) async fn locks(
         read_on_worker(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
     let mut found = found.map_err(status::store)?;
     locks::add_leaders_ttls(member, call, &mut found.locks).await;
+    // `add_authors` fills in the client of each key, and returns the processes that it could not query.
     found.unreachable = locks::add_authors(member, call, &mut found.locks).await;
     Ok(found)
 }

@@ -1,5 +1,6 @@
 //! Writes the responses of the KV service from stored records: short ones in one piece, and others as a
-//! [`LongResponse`].
+//! [`LongResponse`]. The parameter `record` is not such a record: it is the [`CallRecord`], which collects
+//! the facts about a call for the logs.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ pub(crate) async fn range(
     })?;
     let Selected { revision, count, more, .. } = selection.selected;
     let header = member.header(revision);
-    // The fields that follow the records.
+    // The tail is the fields that follow the records in the encoded response.
     let tail = move || RangeResponse { more, count, ..RangeResponse::default() };
     // The extent is the number of records and their encoded size.
     let (_, bytes) = selection.extent();
@@ -79,11 +80,11 @@ async fn long_range(
     let message = Sections::of(&range::long_body(selection.selected, Some(header)));
     let flow = Flow::of(&**member, call, &request.key);
     let mut response = LongResponse::admit(message, flow, selection.permit).await?;
-    let reader = Arc::clone(member);
+    let member = Arc::clone(member);
     let request = request.clone();
     response.on_read = Some(Box::new(move |took| {
-        if took > reader.config().warning_apply {
-            server::slow_range(&reader, &request, Ok(extent), took);
+        if took > member.config().warning_apply {
+            server::slow_range(&member, &request, Ok(extent), took);
         }
     }));
     Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))

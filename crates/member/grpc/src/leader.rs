@@ -46,7 +46,7 @@ pub(crate) fn refusal_while_stalled(member: &Member, method: Option<Method>) -> 
     member.auth().is_enabled().then_some(Etcd::Timeout)
 }
 
-/// Waits for a leader, until an election timeout has passed since the last one was lost.
+/// Waits for a leader, until an election timeout has passed since the previous leader was lost.
 pub(crate) async fn require(member: &Member, method: Option<Method>) -> Result<(), Etcd> {
     let refusal = member.leadership.is_stalled().then(|| refusal_while_stalled(member, method)).flatten();
     if member.raft().leader() != 0 && refusal.is_none() {
@@ -95,7 +95,7 @@ impl LeaderWatch {
                 member.leadership.wait_for_stalled(true).await;
                 self.stalled.send_replace(());
                 // The signal is repeated while the stall lasts, because a stream that was being opened may
-                // subscribe just after it.
+                // subscribe just after the previous signal.
                 let _ = tokio::time::timeout(limit, member.leadership.wait_for_stalled(false)).await;
             }
         };
@@ -106,8 +106,9 @@ impl LeaderWatch {
         }
     }
 
-    /// Ends a response with `no leader` when there is none for too long, and with `while_stalled` when the
-    /// member is stalled.
+    /// Wraps a streamed response, so that it ends with the error `no leader` when the member has had no
+    /// leader for too long. When the member is stalled, the response ends with the error `while_stalled`, or
+    /// continues if that is `None`.
     pub(crate) fn bind(&self, response: Response<Body>, while_stalled: Option<Etcd>) -> Response<Body> {
         let mut lost = self.lost.subscribe();
         let mut stalled = self.stalled.subscribe();

@@ -80,14 +80,15 @@ fn with_expiries(
     })
 }
 
-/// The error at a stop. It differs from etcd's on purpose: etcd's Go client retries a `KeepAliveOnce` only
-/// after a message that is not exactly one of etcd's errors.
+/// The error that ends a stream when the member stops. Its text differs from etcd's on purpose, so that
+/// clients retry: etcd's Go client does not retry a `KeepAliveOnce` whose error has exactly the text of one
+/// of etcd's errors.
 const STOPPED: &str = "etcdserver: server stopped; repeat the renewal";
 
 /// A stream of responses that ends with an error when the member stops.
 struct UntilStopped<S> {
     responses: Pin<Box<S>>,
-    /// None once the future has completed.
+    /// Completes when the member begins to stop. `None` after that, once the error has been returned.
     stopping: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

@@ -16,23 +16,25 @@
 //!   reservation in it, and a *turn* is a permit to run on a worker thread. A call's *flow* identifies its
 //!   client there, so that clients are served fairly. Each connection has a small *allowance*, which it may
 //!   use without waiting.
-//! - The cost of work is measured in *keys*: one key is the time that visiting one key of the index needs. To
-//!   *pace* a call is to charge it such a cost, and to let other clients run first if it has had its share.
+//! - The cost of work is measured in *keys*: this unit is the time that it takes to visit one key of the
+//!   index. To *pace* a call is to charge it such a cost, and to let other clients run first if it has had
+//!   its share.
 //! - A *record* of the store is an encoded `KeyValue`. A long response reads its records in *parts*, and
 //!   hands them to HTTP/2 in *pieces*.
-//! - A *preview* is a first copy of a long response. A consumer that must know a length in advance (gzip, or
-//!   the JSON gateway) measures the preview, and then converts the second copy.
+//! - A long response is produced twice for a consumer that must know its length in advance (gzip, or the JSON
+//!   gateway). The consumer only measures the first copy, the *preview*, and then converts the second copy.
 //! - A *read round* is one ReadIndex request to Raft.
 //! - A *folder* is a key prefix that ends with a separator. A *tenant* is a prefix with its own quota. A
 //!   client's *floor* is the revision up to which history counts as compacted for it, although the store may
 //!   keep more.
-//! - A *problem* is a named condition that `cairn status` reports, with the operator's next step. A problem's
-//!   `with` sets its whole text, `advise` appends the default next step to a fact, `instead` replaces that
-//!   step, `run` names a command, `about` names the subject, and `by_setting` adds where flags are changed.
+//! - A *problem* is a named condition that `cairn status` reports, with the operator's next step. These
+//!   methods build a problem: `with` sets its whole text, `advise` takes a description of the fault and
+//!   appends the default next step, `instead` replaces that step, `run` names a command for the operator,
+//!   `about` names the subject, and `by_setting` adds a hint on where the operator changes flags.
 //! - The *outline* of a response is the response without its records.
-//! - `Flow::of` gets the call's key, which decides its priority; `b""` means that it has none. A flow that is
-//!   *started* belongs to work that has begun, which the budget may delay but does not refuse. To *settle* a
-//!   permit is to correct it to the size that is really used.
+//! - `Flow::of` takes the key that the call accesses, which decides the call's priority; `b""` means that the
+//!   call has no key. A flow that is *started* belongs to work that has begun, which the budget may delay but
+//!   does not refuse. To *settle* a permit is to correct it to the size that is really used.
 //! - The *gate* of a process refuses requests for keys while it is *closed*. A *fence* makes a cluster refuse
 //!   writes, because a replica is being promoted to replace it.
 //! - *Kept history* is history that clients have compacted, but that `--keep-history` retains. A cluster's

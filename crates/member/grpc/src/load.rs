@@ -7,14 +7,15 @@
 //! **Idea.** Each thread counts in a table of its own ([`Slot`]), with one lookup per call. An *entry* of
 //! that table is one combination of four names: folder, client, user and method. When a table is full, or a
 //! report is requested, its entries are summed by each of the four names. These sums ([`heaviest`]) keep only
-//! the names with the most calls, in fixed memory, and know the bound of their error. They restart with every
-//! *slice* of five seconds, so that old load hides nothing, and a report covers the last five to ten seconds.
-//! Single keys are too many for the table, so each thread keeps its own heaviest keys, which are merged for a
-//! report.
+//! the *heaviest* names, those with the most calls, as one *row* each. They need fixed memory, and know the
+//! bound of their error. They restart with every *slice* of five seconds, so that old load hides nothing, and
+//! a report covers the last five to ten seconds. Single keys are too many for the table, so each thread keeps
+//! its own heaviest keys, which are merged for a report.
 //!
-//! The sums for a prefix come from the heaviest entries with all four names. An entry knows only the folder
-//! of its keys, so a prefix that is not a folder must be *tracked*: from the first report for that prefix on,
-//! its keys are also counted in a second entry, whose [`Scope`] names the prefix.
+//! A slice also keeps its heaviest entries unsummed, and a report for a prefix is computed from those. An
+//! entry knows only the folder of its keys, so a prefix that is not a folder must be *tracked*: from the
+//! first report for that prefix on, its keys are also counted in a second entry, whose [`Scope`] names the
+//! prefix.
 //!
 //! | module | contents |
 //! |---|---|
@@ -60,7 +61,8 @@ const SLOT_ROWS: usize = 1_000;
 /// The bytes of a key that are counted. Longer keys with the same beginning count as one key.
 pub(crate) const KEY_BYTES: usize = 256;
 
-/// One in this many operations on the same key is passed to `cairn slow`, as a sign of a hot key.
+/// Each time that a key has had this many further operations, one of them is passed to `cairn slow`, as a
+/// sign of a hot key.
 pub(crate) const HOT_KEY_STEP: u64 = 16;
 
 /// The most prefixes that are tracked at once, and for how long one is tracked after the last request for it.
@@ -198,6 +200,7 @@ pub(crate) struct Slot {
     times: Times,
     /// A copy of [`State::tracked`].
     tracked: Vec<Tracked>,
+    /// The activity that this thread has recorded for `cairn slow`.
     pub(crate) journal: Journal,
 }
 
@@ -348,8 +351,9 @@ impl Load {
 }
 
 impl State {
-    /// Adds up the entries whose scope and folder are `wanted`. The error of each row is the calls of all
-    /// entries that were dropped.
+    /// Adds up, by the name that `by` selects, the entries whose scope and folder pass the filter `wanted`.
+    /// Also returns the number of calls in the entries that the slices have dropped as too light. That number
+    /// is the error of each row.
     fn sum_entries(&self, by: By, wanted: impl Fn(Scope, &[u8]) -> bool) -> (Vec<(Vec<u8>, Row)>, u64) {
         let mut dropped = self.before.entry_calls + self.now.entry_calls;
         let mut sums: HashMap<&[u8], Counts> = HashMap::default();
@@ -366,8 +370,8 @@ impl State {
 }
 
 impl Slot {
-    /// Counts what a client did in a folder. That is None for calls without keys, and for events whose folder
-    /// is not known.
+    /// Counts what a client did in a folder. `folder` is None for calls without keys, and for events whose
+    /// folder is not known. The entry gets [`Scope::ALL`], and so counts in all sums.
     pub(crate) fn add(&mut self, who: Who<'_>, folder: Option<&[u8]>, counts: Counts) {
         self.add_entry(who, folder.map(|folder| (Scope::ALL, folder)), counts);
     }
@@ -393,7 +397,8 @@ impl Slot {
     }
 
     /// Counts sampled events under their key. [`Slot::add`] has already counted them for their client, and
-    /// for their folder if `has_folder` is true.
+    /// for their folder if `has_folder` is true. Otherwise they are added here with [`Scope::FOLDERS`], which
+    /// counts only in the sums by folder.
     pub(crate) fn add_events(&mut self, who: Who<'_>, key: &[u8], has_folder: bool, counts: Counts) {
         self.add_to_key(who, key, counts);
         if !has_folder {

@@ -1,5 +1,5 @@
-//! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more than one
-//! of 2 MB.
+//! Reads the records of a long response while it is sent, so that a list of 200 MB occupies no more memory
+//! than a list of 2 MB.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,8 @@ use crate::outgoing::{self, PIECE};
 use crate::sections::Sections;
 use crate::status;
 
-/// The size of a part while the budget has no memory to spare. With a short record, such a part fits into the
-/// connection's allowance.
+/// The size of a part while the budget has no memory to spare. A part may exceed its size by one record. If
+/// that record is short, the part still fits into the connection's allowance.
 const SMALL_PART: usize = SMALL / 2;
 
 /// The size of a part that is read from the disk. Many such reads are in flight at once, and the allocator
@@ -30,8 +30,8 @@ const DISK_PART: usize = 48 << 10;
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
 
-/// If a part was read faster than this, the next part is read on the connection's thread, whose core then has
-/// it in its cache.
+/// If a part was read faster than this, the next part is read on the connection's thread, so that the bytes
+/// are in the cache of the core that sends them.
 const QUICK_PART: Duration = Duration::from_millis(1);
 
 /// The longest response that is read in one go, if that is faster and the budget has room.
@@ -69,15 +69,17 @@ pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 /// A response that is being sent. The memory of its lists is reserved, and each part reserves its own memory
 /// before it is read.
 pub(crate) struct LongResponse {
+    /// The unread rest of the message, as encoded bytes and lists of records.
     sections: Sections,
     flow: Flow,
-    /// The memory of the record lists, and the mark that the connection has a long response open.
+    /// The permit for the memory of the record lists, and a guard that counts this response as open on its
+    /// connection.
     _lists: (Permit, OpenList),
     /// The memory for the whole message, if that is read as a single part.
     whole: Option<Permit>,
     /// A message that fits into one part, with its memory. It is read before the response begins.
     short: Option<(Bytes, Permit)>,
-    /// The bytes of the longest record, by which a part may exceed its size.
+    /// The length of the longest record, in bytes. A part may exceed its nominal size by this much.
     record: usize,
     /// Whether the response is small enough to be read on the connection's thread.
     is_read_here: bool,
@@ -95,7 +97,8 @@ pub(crate) struct LongResponse {
 }
 
 impl LongResponse {
-    /// Waits for the memory to send a message. `permit` was reserved before its lists were selected.
+    /// Waits for the memory to send a message. `permit` is memory for the message's record lists, if the
+    /// caller has reserved some before it built them.
     pub(crate) async fn admit(
         message: Sections,
         flow: Flow,
@@ -224,7 +227,8 @@ impl LongResponse {
             };
             self.read = outgoing::charge(self.read_part(part).await?, permit);
             self.sections.pads = self.pads;
-            // A message that is read as one part has no preview, so it must be sent as one piece.
+            // A small message that is read as one part is sent as one piece, so that its consumer learns its
+            // length without a preview.
             if self.is_read_here && part == left {
                 return Ok(Some(std::mem::take(&mut self.read)));
             }
@@ -252,8 +256,8 @@ impl LongResponse {
         }
         let reads = self.flow.reads();
         let flow = self.flow.clone();
-        // The part is first read without waiting for the disk. If that fails, `repeat` continues on a thread
-        // for disk reads.
+        // The part is first read without waiting for the disk. If a record is not in the caches,
+        // `reads.choose` calls `repeat`, which continues on a thread for disk reads.
         let repeat = move |mut sections: Sections| {
             let bytes = if bytes == PART { DISK_PART } else { bytes };
             sections.shrink();

@@ -41,8 +41,8 @@ async fn hash_in_turn<T: Send + 'static>(
         let _turn = turn;
         hash()
     };
-    // The hash stops throttling itself after a quarter of the remaining time, so that its pauses use at most
-    // an eighth of the client's deadline.
+    // The hash pauses for other clients, at most as long as it works. It stops pausing after a quarter of the
+    // time until the call's deadline, so the pauses use at most an eighth of that time.
     let time_allowed =
         call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 4);
     let pace = member.backend().pace().hurry_after(time_allowed);
@@ -56,9 +56,9 @@ fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
 
-/// Proves with a read round that the member reaches a quorum, if the client has requested that and there is a
-/// leader. It uses at most half of the remaining time, so that the client can still find out the cause of a
-/// failure.
+/// Proves with a read round that the member reaches a quorum, if the client has requested that proof and
+/// there is a leader. The read round gets at most half of the time until the call's deadline, so that the
+/// client has time left to find out the cause of a failure.
 async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
     if !call.wants_confirmation || member.raft().leader() == 0 {
         return None;
@@ -127,7 +127,8 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
     RpcOutput::response(response)
 }
 
-/// Whether compression is switched off, and no defragmentation has converted the file yet.
+/// Whether the database file is still compressed although compression is switched off. A defragmentation
+/// decompresses it.
 pub(crate) fn is_still_compressed(member: &Member) -> bool {
     member.config().compression == server::Compression::None
         && member.backend().file().is_compressed() == Ok(true)
@@ -140,8 +141,9 @@ pub(crate) async fn defragment(
 ) -> Result<DefragmentResponse, Status> {
     let _in_flight = admit(member, call)?;
     let member = Arc::clone(member);
-    // A defragmentation that decompresses the database never responds early, because the operator rolls back
-    // to an earlier release once it has succeeded.
+    // Normally the call reports success shortly before its deadline, even if the work continues (see below).
+    // It does not if the defragmentation decompresses the database, because the operator rolls back to an
+    // earlier release once the call has succeeded.
     let deadline = call.deadline.filter(|_| !is_still_compressed(&member));
     let time_allowed = deadline.map(|deadline| deadline.saturating_sub(member.now()));
     let pace = member.backend().pace();
@@ -199,7 +201,8 @@ pub(crate) async fn hash_kv(
     let started = Instant::now();
     let current = store.current_revision();
     let hash = hash_in_turn(member, call, move || {
-        // An error here is reported by the read that follows.
+        // `read_ahead` only loads the file into the page cache. If the disk fails, `hash_kv` reports the
+        // error.
         let _ = backend.file().read_ahead();
         store.hash_kv(revision)
     });

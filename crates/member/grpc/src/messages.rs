@@ -26,14 +26,14 @@ pub enum RequestMessages {
 pub enum ResponseMessages {
     /// A whole response, without framing.
     One(Bytes),
-    /// A stream, or a long response in pieces. Each message follows its length as in gRPC, and the trailers
+    /// A stream, or a long response in pieces. Each message has gRPC's length prefix, and the trailers
     /// have the status.
     Stream(Body),
 }
 
-/// An extension with which a call that did not arrive as gRPC requests previews. Each of its responses then
-/// either lies within one frame of the body, or is sent twice after [`PREVIEW`]. So the caller can read any
-/// response twice without keeping it.
+/// An extension of a request, by which a caller other than a gRPC client (the JSON gateway) asks for
+/// previews. Each response of the call then either lies within one frame of the body, or is announced by
+/// [`PREVIEW`] and sent twice. So the caller can read any response twice without buffering it.
 #[derive(Clone, Copy)]
 pub struct WantsPreviews;
 
@@ -81,7 +81,8 @@ pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
 
 /// What the function of an RPC has produced.
 pub(crate) enum RpcOutput {
-    /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing, so that neither transport copies it.
+    /// A whole response. Its first [`PREFIX`] bytes are gRPC's framing. gRPC sends all of the bytes and the
+    /// JSON gateway skips the framing, so neither has to copy the response.
     Message(Bytes),
     /// Like `Message`, with headers for the response.
     WithMetadata(Bytes, Box<HeaderMap>),

@@ -37,8 +37,8 @@ pub(crate) fn finder(method: Method) -> Option<fn(Bytes) -> Option<KeyOperation>
             }
         };
     }
-    // Each row has a method, the kind of its operation, and its key and range end. `Named` means that the
-    // request only names these keys, as a permission does.
+    // Each row has a method, the kind of its operation, and its key and range end. `Range` is a read of these
+    // keys. `Named` means that the request only refers to them, as the grant of a permission does.
     finders! {
         Method::Usage => Range, |request: UsageRequest| prefix(request.prefix);
         Method::Largest => Range, |request: LargestRequest| prefix(request.prefix);
@@ -71,6 +71,7 @@ pub(crate) fn finder(method: Method) -> Option<fn(Bytes) -> Option<KeyOperation>
     }
 }
 
+/// The range of a single key.
 fn one(key: Bytes) -> (Bytes, Bytes) {
     (key, Bytes::new())
 }
@@ -82,7 +83,8 @@ fn prefix(prefix: Bytes) -> (Bytes, Bytes) {
     (if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix }, end)
 }
 
-/// The keys of a lock or an election.
+/// The range of the keys below `name/`, which form the queue of the clients that hold or wait for a lock or
+/// an election.
 fn queue(name: &[u8]) -> (Bytes, Bytes) {
     prefix([name, b"/"].concat().into())
 }

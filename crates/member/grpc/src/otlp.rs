@@ -22,8 +22,8 @@ const BATCH: usize = 512;
 const BATCH_INTERVAL: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a batch is sent to a collector that is reachable but does not accept it. That is a minute, as
-/// with Go's exporter.
+/// The maximum number of attempts to send a batch to a collector that is reachable but does not accept it. At
+/// one attempt per [`BATCH_INTERVAL`] they last a minute, as with Go's exporter.
 const MAX_ATTEMPTS: u32 = 12;
 
 /// How long a member that stops waits for the last batch.
@@ -66,7 +66,7 @@ struct Exporter {
     batch: Vec<Span>,
     /// Whether the last attempt has failed in a way that may be temporary, so that `batch` is sent again.
     is_retrying: bool,
-    /// How often `batch` was sent and not accepted.
+    /// The number of attempts in which `batch` reached the collector and was not accepted.
     refusals: u32,
 }
 
@@ -149,10 +149,11 @@ fn may_succeed_later(failure: &Status) -> bool {
         | Code::OutOfRange
         | Code::Unavailable
         | Code::DataLoss => true,
-        // This code is retryable only if the response has a retry delay. Without one, the batch is too large
-        // for good.
+        // This code is retryable only if the response has a retry delay. Without one, the code means that the
+        // batch is too large, which no retry changes.
         Code::ResourceExhausted => has(failure.details(), b"google.rpc.RetryInfo"),
-        // The connection was lost. A stream that the other side has reset has one of the other codes.
+        // An underlying transport error means that the connection was lost. If the collector only resets the
+        // stream, the status has another code than `Unknown`.
         Code::Unknown => failure.source().is_some(),
         _ => is_unreachable(failure),
     }

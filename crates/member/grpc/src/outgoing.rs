@@ -2,8 +2,8 @@
 //!
 //! tonic encodes a whole message before it sends the first byte, and knows nothing of the budget. So a long
 //! response is a stream of encoded pieces. Each piece owns its reservation, which HTTP/2 releases by dropping
-//! the piece. A body is polled only as fast as its client reads, and `transport` closes it if the budget
-//! cancels a client that has stopped reading.
+//! the piece. A body is polled only as fast as its client reads. If the client stops reading, the budget may
+//! decide to cancel the response, and the crate `transport` then closes the body.
 
 use admission::Permit;
 use bytes::Bytes;
@@ -14,7 +14,8 @@ use http_body_util::StreamBody;
 use tonic::Status;
 use tonic::body::Body;
 
-/// The bytes of a piece: few enough to be in the processor's caches when the system copies them.
+/// The size of a piece in bytes. It is small enough that a piece is still in the processor's caches when the
+/// kernel copies it to the socket.
 pub(crate) const PIECE: usize = 64 << 10;
 
 /// A body of encoded gRPC messages. An error in the stream ends the body, and becomes the status in its

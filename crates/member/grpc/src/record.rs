@@ -1,4 +1,5 @@
-//! The record of a call: its client, its operations on keys, and its outcome.
+//! The record of a call ([`CallRecord`], unrelated to the store's records): its client, its operations on
+//! keys, and its outcome.
 //!
 //! `service` reports to the record, which is the call's observer. The record feeds `cairn top`
 //! ([`crate::load`]), `cairn slow` ([`crate::activity`]), the authors of revisions, the trace and the access
@@ -67,7 +68,7 @@ impl CallRecord {
         &self.caller.handlers.observers
     }
 
-    /// Keeps the statistics of the request, if the call is slow or the log has the level debug.
+    /// Stores the statistics of the request, if the call is slow or the server log has the level debug.
     pub(crate) fn set_stats(&self, stats: impl FnOnce() -> Option<Stats>) {
         let is_slow =
             || self.member().now().saturating_sub(self.began) > self.member().config().warning_request;
@@ -124,6 +125,8 @@ impl CallRecord {
     pub(crate) fn count_keys(&self, frame: &watch::Frame, has_folder: bool) {
         let load = &self.observers().load;
         let mut keys = None;
+        // For each sample, `skipped` is the number of events to pass over before the sampled one, and
+        // `events` is the number of events that the sample stands for.
         load.sample_events(frame.events(), |skipped, events| {
             let Some(key) = keys.get_or_insert_with(|| frame.keys()).nth(skipped) else { return };
             let bytes = frame.encoded_len() as u64 * events / frame.events() as u64;
@@ -133,9 +136,9 @@ impl CallRecord {
         });
     }
 
-    /// Counts a finished call. A call with a long response is finished when its last piece has been handed
-    /// over.
-    fn account(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
+    /// Counts a finished call for `cairn top` and `cairn slow`. A call with a long response is finished when
+    /// its last piece has been passed to HTTP/2.
+    fn count_finished(&self, details: &CallDetails, code: Code, headers: Option<&HeaderMap>, took: Duration) {
         let method = self.caller.method;
         let who = self.who(&details.user);
         let is_unary = method.kind() == MethodKind::Unary;
@@ -160,8 +163,8 @@ impl CallRecord {
             if is_timed && is_unary {
                 slot.took(outcome.micros);
             }
-            // Inspect calls are left out of `cairn slow`. They wait for members that do not respond, so the
-            // command would list itself.
+            // Inspect calls, which `cairn slow` itself makes, are left out of its journal. They are slow
+            // whenever a member does not respond, so the command would list its own calls.
             if is_timed && !self.caller.is_inspection {
                 let member = self.member();
                 let remote = self.caller.remote;
@@ -205,7 +208,7 @@ impl CallRecord {
     /// Writes the line of the access log.
     fn log(&self, details: &CallDetails, end: &CallEnd) {
         let Some(log) = &self.observers().log else { return };
-        if self.is_wanted(log.level, details, end) {
+        if self.belongs_in_access_log(log.level, details, end) {
             (log.write)(&AccessEntry {
                 took: end.took,
                 user: &details.user,
@@ -222,7 +225,7 @@ impl CallRecord {
 
     /// Whether the access log records this call. Below the level `All`, it records writes, snapshots, backups
     /// and wrong passwords.
-    fn is_wanted(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
+    fn belongs_in_access_log(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
         level == AccessLevel::All
             || matches!(self.caller.method, Method::Snapshot | Method::BackUp)
             || [auth::Error::AuthFailed, auth::Error::NoPasswordUser]
@@ -330,14 +333,15 @@ impl Observer for CallRecord {
         }
         // A long response is still being sent, and is counted when the record is dropped.
         if details.sending == Sending::AtOnce {
-            self.account(&details, code, headers, took);
+            self.count_finished(&details, code, headers, took);
         }
         if self.observers().log.is_some() {
             let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
             let error = status.map(|status| status.message().to_owned()).unwrap_or_default();
             let end = CallEnd { code, error, took };
-            // The line of a long response is written now. That response keeps this record alive until its
-            // client has read it, which must not delay the line.
+            // The access log normally gets its line when this record is dropped. A long response keeps the
+            // record alive until the client has read everything, so the line of such a call is written now
+            // instead.
             match details.sending {
                 Sending::AtOnce => _ = self.end.set(Box::new(end)),
                 _ => self.log(&details, &end),
@@ -361,7 +365,7 @@ impl Drop for CallRecord {
                 Sending::Begun => Code::Cancelled,
                 Sending::Failed => Code::Unknown,
             };
-            self.account(&details, code, None, self.now().saturating_sub(self.began));
+            self.count_finished(&details, code, None, self.now().saturating_sub(self.began));
         }
         if let Some(end) = self.end.get() {
             self.log(&self.details.lock(), end);

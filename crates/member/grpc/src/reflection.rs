@@ -1,8 +1,8 @@
 //! gRPC's standard reflection service, which describes the API to generic clients such as grpcurl. etcd has
 //! none.
 //!
-//! The descriptors are public, so no user is required. Both versions are served: v1, and v1alpha for older
-//! clients.
+//! The descriptors are public, so a call needs no authentication. Both versions are served: v1, and v1alpha
+//! for older clients.
 
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -15,8 +15,8 @@ use tower::util::BoxCloneSyncService;
 /// The prefix of the service's name in both versions.
 pub(crate) const PREFIX: &str = "grpc.reflection.";
 
-/// The longest request, in bytes. A valid request has only a name, or a few numbers.
-const LONGEST: usize = 64 * 1024;
+/// The size limit of a request, in bytes. A valid request has only a name, or a few numbers.
+const MAX_REQUEST_BYTES: usize = 64 * 1024;
 
 type Service = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>;
 
@@ -35,8 +35,8 @@ impl Versions {
         let v1 = builder().build_v1().expect("descriptors as the build has written them");
         let v1alpha = builder().build_v1alpha().expect("descriptors as the build has written them");
         Self {
-            v1: Service::new(v1.max_decoding_message_size(LONGEST)),
-            v1alpha: Service::new(v1alpha.max_decoding_message_size(LONGEST)),
+            v1: Service::new(v1.max_decoding_message_size(MAX_REQUEST_BYTES)),
+            v1alpha: Service::new(v1alpha.max_decoding_message_size(MAX_REQUEST_BYTES)),
         }
     }
 }

@@ -19,14 +19,15 @@ use crate::{
     cancel, cluster, inspect, kv, lease, maintenance, outgoing, status, stream_range, watch, watch_body,
 };
 
-/// Calls a function of `service`, and lets it continue after the call is canceled if it has set
-/// `must_finish`.
+/// Calls a function of `service`. If the client cancels the call, the function still runs to its end,
+/// provided that it has set `must_finish` in the call's [`CallRecord`].
 macro_rules! to_the_end {
     ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
         let member = Arc::clone($member);
         let mut call = $call.clone();
         let request = $request;
-        // The guard is dropped when the client cancels, which shows the work that its caller is gone.
+        // The guard is dropped when the client cancels. The continuing function can then see in `call.link`
+        // that its caller is gone.
         let _caller = call.link.insert(service::CallerLink::default()).guard();
         let work = Box::pin(async move { $function(&*member, &call, request).await });
         cancel::to_the_end(work, || $record.details().must_finish).await
@@ -35,8 +36,8 @@ macro_rules! to_the_end {
 
 /// Decodes the requests of an admitted call, and calls its function.
 ///
-/// Ranges, short writes, grants and revocations run inside this future. The others are boxed, so that they do
-/// not add to the size of every call.
+/// Ranges, writes that are quickly applied, and the grants and revocations of leases run inside this future.
+/// All other RPCs are boxed, so that they do not enlarge the future of every call.
 pub(crate) async fn call(
     handlers: &Handlers,
     call: &Call,
@@ -45,8 +46,9 @@ pub(crate) async fn call(
 ) -> Result<RpcOutput, Status> {
     let shared = &handlers.member;
     let member = &*handlers.member;
-    // Runs a put or a deletion. A write that is quickly applied and holds no memory is simply dropped when it
-    // is canceled, and any other runs to its end.
+    // Runs a put or a deletion. `$is_short` returns whether the write is quickly applied. If so, and if the
+    // call has no memory reserved for a long request, the write is simply dropped when it is canceled. Any
+    // other write runs to its end.
     macro_rules! kv_write {
         ($function:path, $is_short:expr) => {{
             let request = requests.into_one()?;
@@ -59,8 +61,8 @@ pub(crate) async fn call(
     }
     match call.method {
         Method::Range => kv::range(shared, call, record, requests.into_one()?).await,
-        // A put with `ignore_value` must read the old value, which may be large. A *free* request is one that
-        // is too cheap to need a turn.
+        // A put is short unless it has `ignore_value`, with which it must read the old value, which may be
+        // large. A deletion or a transaction is short if it is *free*, that is, too cheap to need a turn.
         Method::Put => kv_write!(service::kv::put, |put: &PutRequest| !put.ignore_value),
         Method::DeleteRange => kv_write!(service::kv::delete_range, cost::is_free_delete),
         Method::Txn => {
@@ -80,18 +82,20 @@ pub(crate) async fn call(
     }
 }
 
-/// The memory of a page while it is built: as it is read, decoded and encoded.
+/// The memory for a response that is one page of results, of about a mebibyte. While the page is built, it
+/// exists in several forms: as read, decoded and encoded.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// The memory to reserve for the response before an RPC starts, according to its entry in the method table.
 fn response_bytes(member: &server::Member, method: Method, requests: &RequestMessages) -> usize {
     match (method.response_size(), requests) {
-        // A response with a cursor reserves the memory of each part by itself.
+        // A `Cursor` RPC reads its response in parts, and reserves the memory of each part by itself.
         (ResponseSize::Short | ResponseSize::Cursor, _) => 0,
         (ResponseSize::Names, RequestMessages::One(request)) => {
             let role = (method == Method::RoleGet)
                 .then(|| AuthRoleGetRequest::decode(request.clone()).unwrap_or_default().role);
-            // The list of names exists twice: as a message, and encoded.
+            // The response lists users, roles or a role's permissions. That list exists twice: as a message,
+            // and encoded.
             2 * service::ServiceHost::shared(member).auth.read(|store| store.list_bytes(role.as_deref()))
         }
         (ResponseSize::Page | ResponseSize::Names, _) => PAGE_BYTES,

@@ -24,10 +24,11 @@ pub(crate) const PREFIX: usize = 5;
 /// The bytes of the longest message (etcd's number).
 const MAX_MESSAGE: usize = i32::MAX as usize;
 
-/// Field numbers: the records of a range and of a put, those of a deletion, and the operations of a
-/// transaction.
+/// The field number of `RangeResponse.kvs`, and also of `PutResponse.prev_kv`.
 pub(crate) const KVS: u8 = 2;
+/// The field number of `DeleteRangeResponse.prev_kvs`.
 const PREV_KVS: u8 = 3;
+/// The field number of `TxnResponse.responses`.
 const RESPONSES: u8 = 3;
 
 /// A field number that no response has. Clients skip such a field, so it can replace a record that could not
@@ -65,8 +66,10 @@ pub(crate) struct Sections {
     length: usize,
     /// The bytes that a failed [`Sections::read`] had already read. The next call continues after them.
     begun: BytesMut,
-    /// Whether padding replaces all records from a failed read on. The call must then end with `failure`.
+    /// Whether [`Sections::read`] continues after a failed read of the store, with [`PADDING`] in place of
+    /// all remaining records.
     pub(crate) pads: bool,
+    /// The error since which records are replaced by padding. The call must end with this status.
     pub(crate) failure: Option<Status>,
 }
 
@@ -88,7 +91,7 @@ impl Sections {
         self.length
     }
 
-    /// The lists of records that are left, or partly so.
+    /// The lists of records that have not been read completely.
     pub(crate) fn lists(&self) -> impl Iterator<Item = &RecordList> {
         self.sections.iter().filter_map(|section| match section {
             Section::Records { list, .. } => Some(&**list),
@@ -167,7 +170,7 @@ impl Sections {
         Ok(std::mem::take(out).freeze())
     }
 
-    /// Frees the memory that a failed [`Sections::read`] has not filled.
+    /// Frees the memory that a failed [`Sections::read`] has reserved but not filled.
     pub(crate) fn shrink(&mut self) {
         self.begun = BytesMut::from(&self.begun[..]);
     }

@@ -109,7 +109,7 @@ impl Services {
     }
 
     /// Serves a gRPC call. `connection` returns the description of the client's connection. It is called only
-    /// the first time that the connection sends this metadata.
+    /// for the connection's first request with this path and these headers.
     pub fn call_grpc(
         &self,
         request: GrpcRequest,
@@ -147,8 +147,8 @@ impl Services {
         }
     }
 
-    /// Starts a new slice of the counts for `cairn top` and `cairn slow` at each interval. Runs until the
-    /// member stops.
+    /// `cairn top` and `cairn slow` count calls in *slices* of time. This task starts a new slice every
+    /// [`load::SLICE`]. Runs until the member stops.
     pub async fn monitor_load(self) {
         let Observers { load, history, .. } = &*self.0.observers;
         loop {
@@ -195,7 +195,7 @@ impl Handlers {
         let method = rpc.caller.method;
         let is_grpc = matches!(rpc.input, Some(RpcInput::Grpc(_)));
         let mut counted = caller.counters.start(rpc.began, rpc.deadline);
-        // Counts the request for `cairn clients`.
+        // `listed` is the connection's entry in the list of `cairn clients`.
         caller.listed.iter().for_each(|listed| listed.count_request());
         let trace = self.tracer.as_ref().and_then(|tracer| tracer.begin(method.path(), rpc.headers));
         let record = Arc::new(CallRecord::new(Arc::clone(caller), self.member.time_of(rpc.began), trace));
@@ -234,7 +234,8 @@ impl Handlers {
         if caller.wants_gzip {
             response.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
         }
-        // Only the span of a stream ends here. That of a unary call ends in its record.
+        // The tracing span of a streaming call ends here. The span of a unary call is ended by its
+        // `CallRecord`.
         if let Some(trace) = record.trace.as_ref().filter(|_| method.kind() != MethodKind::Unary) {
             trace.end(code_in(response.headers()) as i64);
         }
@@ -292,6 +293,7 @@ impl Handlers {
             admitted => admitted,
         };
         let mut input = rpc.input.take().expect("a call is dispatched once");
+        // A short request that has arrived completely is taken at once, without a reservation of memory.
         let short = match &mut input {
             RpcInput::Grpc(body) if caller.encoding.is_none() => incoming::take_short(call.method, body),
             _ => None,
@@ -350,6 +352,7 @@ impl Handlers {
     /// counted.
     async fn serve_unlisted(&self, request: http::Request<transport::RequestBody>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
+        // The path is not in the method table, so these counters count nothing.
         let uncounted = self.metrics.of(&path, request.headers());
         let respond = async {
             let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))

@@ -1,5 +1,5 @@
-//! The counts, sizes and text of a request, which the server log shows for a slow call. `record` computes
-//! them only if the call is already slow, or the log level is debug.
+//! The counts, sizes and text of a request, which the server log shows for a slow call. The module `record`
+//! computes them only if the call is already slow, or the log level is debug.
 
 use api::etcdserverpb::{InternalRaftRequest, RangeRequest, TxnRequest};
 use api::loggable;

@@ -57,7 +57,7 @@ pub(crate) fn downgrade(error: DowngradeError) -> Status {
     })
 }
 
-/// The status of a failed or incomplete snapshot.
+/// The status of a `snapshot save` that has failed or is incomplete.
 pub(crate) fn backup(SaveError::Failed(message): SaveError) -> Status {
     Status::unknown(message)
 }

@@ -34,7 +34,7 @@ struct Progress {
     flow: Flow,
     /// The request for the next chunk. Its key and its limit change after each chunk.
     request: RangeRequest,
-    /// The most keys of the whole stream.
+    /// The maximum number of keys in the whole stream.
     limit: i64,
     /// The number of keys in the chunks so far.
     sent: i64,
@@ -81,11 +81,14 @@ impl Progress {
         self.sent += keys as i64;
         self.done = !chunk.more || self.sent >= self.limit;
         if self.done {
-            // This read counted its own keys and all after them, but not those of earlier chunks.
+            // `count` must cover the whole range. The selection began at this chunk's first key, so the keys
+            // of earlier chunks are added.
             chunk.count += before;
         } else {
             (chunk.more, chunk.count) = (false, 0);
             // The next chunk begins after this chunk's last key, which has to be read from the store.
+            // `read_rows` runs the read, with a size estimate of 0 bytes, and returns `chunk` with the
+            // result.
             let read_last = move |chunk: &mut Selected| chunk.records.read(keys.saturating_sub(1)..keys);
             let last;
             (last, chunk) = flow.read_rows(0, chunk, read_last).await.map_err(status::of)?;
@@ -99,6 +102,8 @@ impl Progress {
         self.call.record(|details| details.bytes += size);
         self.request.limit =
             next_chunk_limit(self.request.limit, size, target).min(self.limit - self.sent).max(1);
+        // The budget may still refuse the first chunk. Later chunks use a started flow, which it can only
+        // delay.
         let flow = self.flow.clone();
         self.flow = flow.clone().started();
         LongResponse::admit(message.nested(RANGE_RESPONSE), flow, permit).await
@@ -111,8 +116,8 @@ fn is_divisible(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
 }
 
-/// Drops the last keys of a chunk that is more than twice as large as it should be. They are selected again
-/// for the next chunk. Returns false if nothing was dropped.
+/// If a chunk has more than twice `target` bytes, shortens it to about `target` by dropping its last keys.
+/// Those keys are selected again for the next chunk. Returns false if nothing was dropped.
 fn shorten(chunk: &mut Selected, target: usize) -> bool {
     if chunk.records.bytes() <= target.saturating_mul(2) {
         return false;

@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{Sender, channel};
 use crate::otlp::{self, Event, KeyValue, Span, SpanStatus, attribute};
 use transport::calls::length;
 
-/// The most spans that may wait to be sent (the number of Go's exporter). Further spans are dropped.
+/// The most spans that may wait to be sent, as in Go's OpenTelemetry exporter. Further spans are dropped.
 const MAX_QUEUED_SPANS: usize = 2048;
 
 /// Sampling rates are parts of a million.
@@ -172,7 +172,8 @@ fn text(bytes: &[u8]) -> String {
 }
 
 impl Trace {
-    /// Adds the span of a step. `epoch` is time zero of the member's clock.
+    /// Adds the child span for the read or the proposal that `event` reports, and ignores other events.
+    /// `epoch` is time zero of the member's clock.
     pub(crate) fn add_step(&self, event: &RequestEvent<'_>, epoch: Instant) {
         let (name, attributes, steps, error) = match *event {
             RequestEvent::Range { request, steps, outcome } => {
@@ -264,9 +265,9 @@ impl Parent {
         let trace = hex(32)?;
         let span = hex(16)?;
         let flags = hex(2)?;
-        // A later version may have more fields.
-        let is_whole = version != 0 || parts.next().is_none();
-        let is_valid = version != 255 && trace != 0 && span != 0 && is_whole;
+        // Version 0 has exactly these four fields, while a later version may have more.
+        let has_valid_length = version != 0 || parts.next().is_none();
+        let is_valid = version != 255 && trace != 0 && span != 0 && has_valid_length;
         is_valid.then_some(Self { trace, span: span as u64, sampled: flags & 1 == 1 })
     }
 }

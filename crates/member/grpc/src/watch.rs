@@ -27,7 +27,7 @@ use transport::calls::Messages;
 /// How many requests and responses of a stream are handled before it yields to the other tasks of its thread.
 const MESSAGES_PER_TURN: usize = 256;
 
-/// The most events that are sent before `cairn top` learns of them.
+/// Sent events are added to the counters of `cairn top` at the latest when this many have accumulated.
 const EVENTS_PER_COUNT: u64 = 256;
 
 /// Both directions of a stream. When the connection has room for a response, the client's requests are read
@@ -45,13 +45,14 @@ pub(crate) struct WatchFrames {
     watchers: WatchStream,
     /// Keeps the stream listed in `cairn clients`.
     _listed: Option<server::WatchRegistration>,
-    /// The memory of the watchers.
+    /// The reservation in the budget for the memory of the watchers.
     memory: admission::Permit,
     /// Ends the stream on request of `cairn dev`.
     cut: Option<Arc<server::controls::WatchCut>>,
     /// The metrics of received and sent messages.
     messages: Messages,
-    /// The last response, and when it was returned. It counts as sent when the next one is polled for.
+    /// When the last response was returned, and its kind. That response counts as sent when the next one is
+    /// polled for.
     last_sent: Option<(Instant, Kind)>,
     /// The requests and responses since the other tasks last ran.
     handled: usize,
@@ -71,7 +72,7 @@ impl WatchedFolder {
     /// The folder of a watcher's keys.
     fn of(create: &WatchCreateRequest) -> WatchedFolder {
         let folder = load::folder(&create.key);
-        // The range end `\\0` means all following keys.
+        // The range end `\0` means all following keys.
         let ends_within = || create.range_end[..] != [0] && create.range_end <= prefix_end(folder);
         match create.range_end.is_empty() || load::has_no_subfolders(folder) && ends_within() {
             true => WatchedFolder::One(folder.into()),
@@ -150,7 +151,7 @@ impl WatchFrames {
         Flow::of(&*self.member, &self.call, b"").started()
     }
 
-    /// Calls `f` with the watchers of its shard, and the id of this stream.
+    /// Calls `f` with the hub of this stream's shard, and the id of this stream.
     pub(crate) fn hub<T>(&self, f: impl FnOnce(&mut Hub, StreamId) -> T) -> T {
         self.watchers.with(|hub, stream, _| f(hub, stream))
     }
@@ -217,7 +218,7 @@ impl WatchFrames {
         }
     }
 
-    /// Counts the events that were sent since the last time.
+    /// Moves the `uncounted` events to the counters of `cairn top`.
     fn count(&mut self) {
         let counts = std::mem::take(&mut self.uncounted);
         if counts.events > 0 {
@@ -264,7 +265,9 @@ impl WatchFrames {
 }
 
 impl WatchFrames {
-    /// Handles the requests that have arrived, and returns the next frame. An error ends the stream.
+    /// Handles the requests that have arrived, and returns the next frame, or what the caller must do first.
+    /// `may_read_history` is true once the caller has reserved memory for a step through history. An error
+    /// ends the stream.
     pub(crate) fn poll_next(
         &mut self,
         context: &mut Context<'_>,

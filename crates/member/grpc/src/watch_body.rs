@@ -6,11 +6,11 @@
 //! HTTP/2 frame, because some clients read only one response from each. Responses share HTTP/2 frames only on
 //! a stream that is behind or [crowded](CROWDED).
 //!
-//! New events are already in memory, so only their pieces are reserved. A step reads more, so the stream
-//! first reserves memory for it: for a long step if the budget has memory to spare, and otherwise for a short
-//! one. A step that would wait for the disk runs on another thread. A revision that is too long for a step is
-//! also read there, and reserves its own size. A stream that waits for memory loses no event: its watchers
-//! fall behind, and read history later.
+//! New events are already in memory, so only their pieces are reserved. A step also loads events from the
+//! store, so the stream first reserves memory for the step: much if the budget has memory to spare, and
+//! otherwise little. A step that would wait for the disk runs on another thread. A single revision that does
+//! not fit into a step's memory is also read on another thread, with a reservation of its own size. A stream
+//! that waits for memory loses no event: its watchers fall behind, and read history later.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ use watch::{DeferredStep, Frame, HistoryError, Measurement, Pieces};
 use crate::outgoing::{self, PIECE};
 use crate::watch::{Next, WatchFrames};
 
-/// The memory of a long step through history: its events, and their encoding or previous values.
+/// The reservation for a step while the budget has memory to spare. It covers the step's events, and their
+/// encoding or previous values.
 const LONG_STEP: usize = 3 << 20;
 
 /// The events of a step may occupy its reserved memory divided by this number.
@@ -42,7 +43,7 @@ const MAX_IDLE_STARTS: usize = 16;
 /// can make that many.
 const CROWDED: usize = 1_024;
 
-/// The number of simultaneous responses from which they share HTTP/2 frames on a crowded stream.
+/// On a crowded stream, responses share HTTP/2 frames if at least this many wait to be sent.
 const BURST: usize = 32;
 
 /// The size at which a piece fills an HTTP/2 frame. It then gets no further response, since growing it would
@@ -84,13 +85,14 @@ pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
 struct Encoder {
     store: mvcc::Store,
     frames: WatchFrames,
-    /// The flow for reservations that need no waiting. A reservation that waits gets a new flow, because it
-    /// needs the user, who is identified only later.
+    /// The flow for reservations that need no waiting. It is created before the stream's user is identified.
+    /// A reservation that waits needs the user, so it gets a new flow from `frames`.
     flow: Flow,
     /// The reservation for the current step through history.
     step: Option<Step>,
-    /// The unread pieces of a long frame. `rest` has the unsent bytes of the last piece that was read.
+    /// The unread remainder of a long frame.
     long: Option<Pieces>,
+    /// The bytes that were read from `long`, and are not in an outgoing piece yet.
     rest: Bytes,
     /// The frame whose preview is being sent.
     previewed: Option<Box<Frame>>,
@@ -240,7 +242,8 @@ impl Encoder {
         Ok(())
     }
 
-    /// Encodes a short frame as one piece, as [`crate::WantsPreviews`] promises.
+    /// Reads the previous values of a short frame, and encodes the frame as one piece. A short frame has no
+    /// preview, and [`crate::WantsPreviews`] promises that a response without a preview is not split.
     async fn read_frame(&mut self, frame: Box<Frame>) -> Result<(), Status> {
         let flow = self.frames.flow();
         let length = frame.encoded_len();
@@ -272,6 +275,7 @@ impl Encoder {
 
     /// Reads a step on another thread.
     async fn read_step(&mut self, mut step: DeferredStep) -> Result<(), Status> {
+        // `is_long` means that the next revision alone does not fit into a step's memory.
         if !step.is_long() {
             let memory = self.reserve_step().await?;
             let store = self.store.clone();

@@ -11,8 +11,9 @@
 //! - The append has no entries, and the peer does not wait for its commit index, either for a proposal or for
 //!   a read.
 //!
-//! An *announcement* of the index that the leader has synced (`raft::Body::announced`) replaces an append
-//! without entries, and is delayed in the same way.
+//! An *announcement* is a heartbeat with the index that the leader has synced (`raft::Body::announced`), from
+//! which the follower derives the commit index. A leader sends it in place of an append without entries, so
+//! it is delayed like such an append.
 //!
 //! Raft allows these delays, since messages may be late, and an append without new entries may be lost.
 //! Appends keep their order, or the peer would reject them.
@@ -45,14 +46,14 @@ pub struct AppendBatcher {
     has_proposed: bool,
     /// Commit indexes that the peer waits for, in order.
     awaited: VecDeque<Index>,
-    /// The highest commit index that was sent. It may have been lost.
+    /// The highest commit index that was sent to the peer. The message with it may have been lost.
     sent_commit: Index,
 }
 
 impl AppendBatcher {
-    /// Accepts a message for the peer, and adds to `ready` what must be sent now: nothing if the message is
-    /// delayed, or else the message, after any delayed one. `can_defer` is true if a quorum exists without
-    /// this peer.
+    /// Accepts a message for the peer, and adds to `ready` what must be sent now: the message itself unless
+    /// it is delayed, and any delayed message that cannot wait longer. `can_defer` is true if a quorum exists
+    /// without this peer.
     pub fn add(&mut self, message: Message, can_defer: bool, now: Instant, ready: &mut Vec<Message>) {
         if let Some(index) = message.body.announced() {
             let until = self.announcement.take().map_or(now + MAX_DELAY, |(_, until)| until);
@@ -70,8 +71,8 @@ impl AppendBatcher {
                     Some(last) => self.note_entries(last.index, now) && can_defer && prev_index >= commit,
                     None => self.expects_more() && !self.is_awaited(*commit),
                 };
-                // The append is merged into the delayed one and keeps that deadline. If the two do not fit
-                // together, the delayed one is sent first.
+                // The append is merged into the delayed one and keeps that deadline. If the new append does
+                // not continue the delayed one, the delayed one is sent first.
                 let (message, until) = match self.waiting.take() {
                     None => (message, now + MAX_DELAY),
                     Some((mut first, until)) => match merge(&mut first, message) {
@@ -93,7 +94,7 @@ impl AppendBatcher {
             Body::Heartbeat { commit, .. } => {
                 self.waiting.take_if(|(first, _)| !has_entries(first) && commit_of(first) <= Some(*commit));
             }
-            // A read of the peer waits until this index is applied there.
+            // A linearizable read at the peer waits until the peer has applied this index.
             Body::ReadIndexResponse { index, .. } => {
                 self.send_waiting(ready);
                 if self.sent_commit < *index && self.awaited.back().is_none_or(|last| last < index) {
@@ -109,7 +110,8 @@ impl AppendBatcher {
     fn note_entries(&mut self, last: Index, now: Instant) -> bool {
         self.entries_gap = self.entries.map(|before| now.saturating_duration_since(before));
         self.entries = Some(now);
-        // These entries contain the peer's proposal, or the proposal follows soon.
+        // If the peer has forwarded a proposal, these entries are assumed to contain it, although it may only
+        // come with a later append.
         let has_own = std::mem::take(&mut self.has_proposed);
         if has_own {
             self.awaited.push_back(last);

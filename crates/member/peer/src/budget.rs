@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) const OVER_BUDGET: &str =
     "the receiving member has reached its memory limit for incoming peer requests";
 
-/// The bytes that all bodies may occupy together. A body that is alone may be longer, or it could never be
-/// received.
+/// The bytes that all bodies may occupy together. While only one body is being received, it may exceed
+/// `max_bytes`, because such a long body could otherwise never be received.
 pub(crate) struct Budget {
     max_bytes: usize,
     taken: AtomicUsize,
@@ -38,7 +38,8 @@ impl Share<'_> {
     /// Reserves more bytes. Returns false, and changes nothing, if the budget has too few left.
     #[must_use]
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
-        // The second condition holds if this share has all reserved bytes, so that its body is alone.
+        // `taken == self.bytes` means that no other body has reserved any bytes, so this one may exceed the
+        // limit.
         let more = |taken: usize| {
             taken.checked_add(bytes).filter(|&sum| sum <= self.budget.max_bytes || taken == self.bytes)
         };

@@ -15,7 +15,8 @@ pub(crate) struct Bound {
 }
 
 impl Bound {
-    /// The limits of a stream: etcd's number of messages. Most of the bytes are shared with raft's log.
+    /// The limits of a stream's queue: 4096 messages as in etcd, and `bytes`. Most of those bytes need no
+    /// memory of their own, because messages share their entries with raft's log.
     pub(crate) fn of_stream(bytes: usize) -> Bound {
         Bound { messages: 4096, bytes }
     }
@@ -120,7 +121,7 @@ impl Channel {
         Some(state.generation)
     }
 
-    /// Detaches a consumer. Returns true if it was the attached one, and the queued messages are then lost.
+    /// Detaches a consumer. If it was the attached one, this drops the queued messages and returns true.
     pub(crate) fn detach(&self, generation: u64) -> bool {
         let mut state = self.state.lock();
         if !state.attached || state.generation != generation {

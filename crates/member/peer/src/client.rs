@@ -26,12 +26,12 @@ use crate::paths;
 use crate::serve::HEAD;
 use crate::signature::SignedBody;
 
-/// The longest response that is read, in bytes.
-const LONGEST: usize = 16 << 20;
+/// The longest response that is read by default, in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// How long a connection is kept after its last request began. It is less than the time for which a peer
-/// waits for the next request. The peer's timer starts once it has written the response, which on a slow link
-/// is long before the response arrives.
+/// How long a connection is kept after its last request began. It is less than the time after which a peer
+/// closes an idle connection. The time is counted from the beginning of the request, because the peer's timer
+/// starts once it has written the response, which on a slow link is long before the response arrives.
 const IDLE: Duration = Duration::from_secs(8);
 // `HEAD` is the time for which the peer port waits for the head of the next request.
 const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
@@ -45,13 +45,14 @@ thread_local! {
     static UNUSED: RefCell<Unused> = RefCell::default();
 }
 
-/// The key of the pool: the number of the [`tls::Client`], whether the connection has a secret, and the
-/// address.
+/// The key of the pool: the number that identifies the [`tls::Client`], whether the connection has a secret,
+/// and the address.
 type Key = (u64, bool, Address);
 
 /// Connections that no request uses.
 #[derive(Default)]
 struct Unused {
+    /// Each connection, as its handle for sending requests, with the time at which its last request began.
     connections: HashMap<Key, Vec<(Instant, Requests)>>,
     /// True while a task runs that closes the connections that have been idle for too long.
     has_closer: bool,
@@ -148,7 +149,7 @@ pub fn post(path: &str, kind: &'static str, body: impl Into<Bytes>) -> Request<B
 }
 
 /// A request extension with the ID of the member for which the request is meant. If the members share a
-/// secret, no other member receives it.
+/// secret, the request fails if another member has the address.
 #[derive(Clone, Copy, Debug)]
 pub struct To(pub u64);
 
@@ -222,8 +223,8 @@ fn exchange(
                     step(limit, Requests::connect(&key.2, credentials, limits)).await??;
                 // The driver exits when `requests` is dropped.
                 tokio::spawn(async move { drop(driver.await) });
-                // The handshake of the cluster secret is a step of its own, with its own time limit. Open
-                // paths need no signature, and so no handshake.
+                // The handshake of the cluster secret is a step of its own, with its own time limit.
+                // `is_open` is true for the paths whose requests are never signed, and so need no handshake.
                 if !paths::is_open(request.uri().path()) {
                     step(limit, requests.trusted_peer()).await??;
                 }
@@ -232,12 +233,14 @@ fn exchange(
             }
         };
         let (head, body) = response.into_parts();
-        let longest = request.extensions().get::<LongestResponse>().map_or(LONGEST, |longest| longest.0);
+        let longest =
+            request.extensions().get::<LongestResponse>().map_or(MAX_RESPONSE_BYTES, |longest| longest.0);
         let body = collect(body, longest, limit).await?;
         if head.extensions.get::<SignedBody>().is_some_and(|signed| !signed.covers(&body)) {
             return Err(ClientError::Malformed(UNSIGNED_RESPONSE.to_owned()));
         }
-        // A peer that refuses a request may not have read all of it.
+        // The connection is reused only after a success, because a peer that refuses a request may not have
+        // read all of it.
         if head.status.is_success() && matches!(step(limit, requests.ready()).await, Ok(Ok(()))) {
             Unused::put(key, began, requests);
         }
@@ -245,7 +248,7 @@ fn exchange(
     })
 }
 
-/// Reads a body of at most `longest` bytes, which may pause for `limit`.
+/// Reads a body of at most `longest` bytes. Fails if no part of it arrives for the time `limit`.
 async fn collect(
     body: impl http_body::Body<Data = Bytes, Error = hyper::Error>,
     longest: usize,
@@ -320,7 +323,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 Ok(http_body::Frame::data(Bytes::from("x")))
             });
-            collect(StreamBody::new(parts), LONGEST, Duration::from_secs(3))
+            collect(StreamBody::new(parts), MAX_RESPONSE_BYTES, Duration::from_secs(3))
         };
         assert_eq!(read([2, 2, 2]).await.ok(), Some(Bytes::from("xxx")));
         assert!(matches!(read([0, 4, 0]).await, Err(ClientError::TimedOut)));

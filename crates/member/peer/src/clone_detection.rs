@@ -4,15 +4,17 @@
 //! other process. But once the real member stops, no peer can distinguish a copy from a member that has
 //! moved, and entries that the copy acknowledged would be missing on the real member. So a process that was
 //! refused sends nothing and opens no stream until a peer connects to it, which proves that it has the peer
-//! URL. A restart forgets the refusal: copies that have replaced all members would otherwise wait for each
-//! other for ever.
+//! URL. A restart forgets the refusal. Otherwise, if refused copies took the places of all members, each
+//! would wait for ever for another one to connect.
 
 use tokio::sync::watch;
 
 /// What this process knows about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
+    /// No peer has connected to this process, and none has refused it.
     Unproven,
+    /// A peer has refused this process, and none has connected to it.
     Copy,
     /// A peer has connected to this process. A later refusal comes from a peer that has not yet noticed that
     /// the previous process has exited.

@@ -116,9 +116,11 @@ impl Address {
     }
 }
 
-/// Dials, for `limit` at most. A TLS handshake may take [`HANDSHAKE`] more.
+/// Opens a connection to `address`. Connecting may take up to `limit`, and a TLS handshake up to
+/// [`HANDSHAKE`] in addition.
 pub(crate) async fn dial(address: &Address, tls: &tls::Client, limit: Duration) -> io::Result<Stream> {
     let dialed = timeout(limit, socket(&address.place, limit)).await;
+    // `adopt` lets `cairn dev` stall or break the connection, with or without TLS.
     let socket = tls.adopt(dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?);
     if !address.is_secure {
         return Ok(Stream::Plain(socket));
@@ -172,7 +174,8 @@ fn cause(error: &(dyn Error + 'static)) -> io::Error {
 const DELAYED_ACK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A connection that fails if the peer reads nothing for too long. It delays TCP acknowledgements, since
-/// acknowledging each of a peer's many small messages would be a fortieth of the members' work under load.
+/// acknowledging each of a peer's many small messages at once would cost about 2.5% of the members' work
+/// under load.
 pub(crate) struct PeerStream {
     inner: Stream,
     /// How long the next write may wait.

@@ -1,5 +1,6 @@
 //! An HTTP connection to a peer. Every request of this member to a peer goes through [`Requests::send`],
-//! which signs it if the members share a secret.
+//! which signs it if the members share a secret. In a *handshake*, the peer first shows whether it knows that
+//! secret.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -87,14 +88,16 @@ pub(crate) struct Requests {
     sender: SendRequest<Content>,
     address: Address,
     secret: Secret,
-    /// The result of the handshake, which precedes the first request that has to be signed.
+    /// What the handshake has shown about the peer. `None` until the handshake, which precedes the first
+    /// request that has to be signed.
     responder: Option<Responder>,
     /// The member that must be at the other end, if that is known.
     expected: Option<u64>,
 }
 
 impl Requests {
-    /// Connects to a peer. `limits` are those for dialling, and for a peer that reads nothing.
+    /// Connects to a peer. `limits` has two time limits: the first for dialling, and the second for a write
+    /// of which the peer reads nothing.
     pub(crate) async fn connect(
         address: &Address,
         Credentials { tls, secret, .. }: Credentials<'_>,
@@ -107,7 +110,8 @@ impl Requests {
         Ok((Requests { sender, address: address.clone(), secret, responder: None, expected: None }, driver))
     }
 
-    /// Sends signed requests only to the member `id`. Another member may have its address by now.
+    /// Makes later signed requests fail unless the peer is the member `id`, because another member may have
+    /// taken over that member's address.
     pub(crate) fn expect(&mut self, id: Option<u64>) {
         self.expected = id;
     }
@@ -125,7 +129,8 @@ impl Requests {
     /// Sends a request, signed if the peer shares this member's secret.
     ///
     /// # Errors
-    /// The connection broke, or the peer had to know the secret and does not.
+    /// The connection broke, the peer must know the secret and does not, the peer is not the expected member,
+    /// or its response is not validly signed.
     pub(crate) async fn send(
         &mut self,
         method: Method,
@@ -137,7 +142,7 @@ impl Requests {
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|_| invalid(path))?;
         *request.headers_mut() = headers;
-        // Open paths, such as that of the probes, are never signed.
+        // Requests for a few paths (`is_open`), such as that of the probes, are never signed.
         if !self.secret.is_set() || paths::is_open(request.uri().path()) {
             return self.exchange(request).await;
         }
@@ -169,7 +174,8 @@ impl Requests {
             Content::Whole(bytes) => Some(bytes.clone()),
             Content::Database(_) => None,
         };
-        // For a streamed body, this is the running signature that ends up in a trailer.
+        // For a streamed body, `seal` computes the signature while the body is sent. That signature follows
+        // the body in a trailer.
         let seal = signer.sign(request, whole.as_deref());
         if let Content::Database(sent) = request.body_mut() {
             sent.seal = seal;
@@ -243,7 +249,7 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, what.to_owned())
 }
 
-/// Drives a connection while `main` runs, which uses it.
+/// Runs `main`, and meanwhile polls the `connection` that `main` uses.
 pub(crate) async fn drive_with<C: Future, F: Future>(connection: C, main: F) -> F::Output {
     let mut connection = pin!(connection.fuse());
     let mut main = pin!(main);

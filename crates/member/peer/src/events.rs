@@ -43,7 +43,7 @@ pub enum TransferError {
     /// The receiver is not in the list of peers.
     #[error("the receiver is not a known peer")]
     UnknownPeer,
-    /// The database came with another kind of Raft message.
+    /// The Raft message that accompanies the database is not a snapshot message.
     #[error("the Raft message is not a snapshot message")]
     NotASnapshot,
     /// The receiver has no address.
@@ -52,7 +52,8 @@ pub enum TransferError {
     /// The receiver has responded that the sender was removed.
     #[error("this member has been removed from the cluster")]
     SenderRemoved,
-    /// The receiver, which may be this member, has not stored the database. The text is from its response.
+    /// The receiver has not stored the database. The text is from its response. The sender and the receiver
+    /// both report this error.
     #[error("{0}")]
     Declined(String),
     /// The request has failed before the receiver's response was read.
@@ -96,14 +97,15 @@ pub trait Events: Send + Sync + 'static {
     /// append would be rejected and another snapshot sent.
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt);
 
-    /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. One
-    /// signature covers both the message and the database, and is verified at the end of `body`. So the
-    /// message must not be used before `body` was read completely.
+    /// As [`Events::receive_snapshot`], for a database in Cairn's own format. It is not saved to a file, but
+    /// read from `body` as it arrives. One signature covers both the message and the database, and is
+    /// verified at the end of `body`. So the message must not be used before `body` was read completely.
     fn receive_pairs(&self, _message: Message, _body: Arriving, receipt: Receipt) {
         receipt.refused("this snapshot format is not supported");
     }
 
-    /// Reports the end of a database's transfer to the member `to`, which may be this one.
+    /// Reports the end of a database's transfer, on the sending side and on the receiving side. `to` is the
+    /// receiver's ID.
     fn transfer_ended(&self, _to: u64, _result: Result<(), TransferError>) {}
 
     /// Checks a message that arrived by POST, which any client that knows the cluster ID can send. Messages
@@ -116,20 +118,20 @@ pub trait Events: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether a peer has this cluster's log, given the [`Settings::restored_state`](crate::Settings) that it
-    /// presents.
+    /// Whether a peer's log has the same origin as this member's. `restored_state` is the origin that the
+    /// peer presents ([`Settings::restored_state`](crate::Settings)).
     fn accepts(&self, _id: u64, _restored_state: Option<&str>) -> bool {
         true
     }
 
-    /// The random IDs of this member's data directory and of the peer's, as this member remembers it.
-    /// Requests to the peer present both, so that an emptied directory is noticed.
+    /// The random ID of this member's data directory, and the ID that this member remembers for the peer's
+    /// directory. Requests to the peer present both, so that an emptied directory is noticed.
     fn directories(&self, _to: u64) -> Directories {
         Directories::default()
     }
 
-    /// Admits or refuses a request from a peer with this cluster's ID, which may not be a member. `urls` are
-    /// the peer URLs that it advertises.
+    /// Admits or refuses a request that carries this cluster's ID. The sender is not necessarily in the
+    /// member list. `urls` are the peer URLs that the sender advertises.
     ///
     /// # Errors
     /// The reason why the request is refused.
@@ -154,7 +156,8 @@ pub trait Events: Send + Sync + 'static {
     /// Reports that a peer has refused the local member as removed from the cluster.
     fn removed_here(&self);
 
-    /// The thread has panicked, most likely in one of these methods. The member should stop.
+    /// Reports that the thread "peers" has panicked, most likely in one of these methods. The member should
+    /// stop.
     fn failed(&self, cause: &str) {
         tracing::error!(cause, "the peers thread failed");
     }

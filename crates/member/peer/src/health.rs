@@ -2,20 +2,21 @@
 //! election timeout.
 //!
 //! TCP turns a lost packet into a delay. So a probe is a *miss* if it is much slower than those before it,
-//! and counts as further misses for as long as it stays without a response. Distance and a lasting queue
-//! delay all probes alike, and cause no miss. A link that carries much data counts as working, whatever
-//! happens to its probes.
+//! and further misses are recorded for as long as it stays without a response. A *sample* is one recorded
+//! outcome: a miss, or a response in time. Distance and a lasting queue delay all probes alike, and cause no
+//! miss. A link that carries much data counts as working, whatever happens to its probes.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A link is bad with this many misses among its last 16 samples. A packet loss of 20% gives about six, and a
-/// loss of 1% hardly ever two.
+/// A link is bad with this many misses among its last 16 samples. A packet loss of 20% gives about six
+/// misses, and a loss of 1% hardly ever two.
 const MISSES: u32 = 5;
 
-/// The number of election timeouts for which a miss is remembered. That is much longer than a link stays bad,
-/// so a member that fails or returns is never rated bad by one peer and good by another.
+/// The number of election timeouts after a miss during which a link is not rated `Good`. Peers notice at
+/// different times that a member has failed or returned. This period is much longer than a working link stays
+/// `Bad`, so one peer never rates that member `Good` while another rates it `Bad`.
 const MEMORY: u32 = 5;
 
 /// The bytes per second from which a link counts as busy.
@@ -90,7 +91,8 @@ impl Health {
         self.timeout / if self.is_suspect() && !self.is_down { 10 } else { 3 }
     }
 
-    /// The time after which a probe is a miss. By default that is less than TCP's retransmission timeout.
+    /// The time after which a probe is a miss. With the default election timeout, this time is shorter than
+    /// TCP's retransmission timeout, so a lost packet causes a miss.
     pub(crate) fn limit(&self) -> Duration {
         2 * self.round_trips[0].min(self.round_trips[1]) + self.timeout * 3 / 20
     }
@@ -120,8 +122,9 @@ impl Health {
         self.round_trips = [round_trip, self.round_trips[0]];
     }
 
-    /// Records, after a response, the total bytes that have arrived at both ends. A busy link's misses are
-    /// forgotten.
+    /// Records the link's traffic, after a response to a probe. `bytes` is the total that the link has
+    /// delivered in both directions, and `has_snapshot` is true while a snapshot is being sent or received. A
+    /// busy link's misses are forgotten.
     pub(crate) fn carried(&mut self, now: Duration, bytes: u64, has_snapshot: bool) {
         let seconds = now.saturating_sub(self.traffic.0).as_secs_f64();
         let is_busy =

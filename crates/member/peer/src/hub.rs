@@ -30,8 +30,8 @@ use crate::settings::Settings;
 use crate::snapshot::Sending;
 use crate::{pipeline, probe, reader};
 
-/// The number of links from which no more peers outside the cluster are added. Any request can add such a
-/// peer, so it needs a bound.
+/// Once the hub has this many links, it adds no further peer that is not a member. Any request can add such a
+/// peer, so their number needs a bound.
 const MAX_LINKS: usize = 128;
 
 pub(crate) struct Hub {
@@ -44,7 +44,7 @@ pub(crate) struct Hub {
     pub(crate) sending: Sending,
     pub(crate) clone_detection: CloneDetector,
     links: RwLock<BTreeMap<u64, Arc<Link>>>,
-    /// Wakes the task that reports losses.
+    /// Wakes the task that reports lost messages.
     losses: Notify,
     /// True if the task that reports losses was woken, and has not run since.
     is_notified: AtomicBool,
@@ -52,7 +52,7 @@ pub(crate) struct Hub {
     deferred: Notify,
     /// True while the task that sends delayed appends is active.
     is_releasing: AtomicBool,
-    /// True if an append was delayed since that task last checked.
+    /// True if an append was delayed since the task that sends delayed appends last checked.
     has_deferred: AtomicBool,
     /// The number of refused messages from unknown senders.
     refused_of_unknown: AtomicU64,
@@ -118,6 +118,8 @@ impl Hub {
     /// The headers by which a request to the peer `to` introduces this member.
     pub(crate) fn introduction(&self, to: u64) -> http::HeaderMap {
         let mut headers = crate::identity::introduction(&self.settings);
+        // Adds the random IDs of this member's and the peer's data directories, by which an emptied directory
+        // is noticed.
         self.events.directories(to).write(&mut headers);
         headers
     }
@@ -163,8 +165,8 @@ impl Hub {
         }
         let health = Health::new(self.settings.election_timeout, self.now());
         let link = Arc::new(Link::new(id, is_member, addresses, self.settings.queue_bytes, health));
-        if let Some(remote) = links.insert(id, Arc::clone(&link)) {
-            remote.close();
+        if let Some(replaced) = links.insert(id, Arc::clone(&link)) {
+            replaced.close();
         }
         drop(links);
         let id_text = format!("{id:x}");
@@ -220,8 +222,8 @@ impl Hub {
         self.began.elapsed()
     }
 
-    /// The timer at which idle streams send heartbeats. All streams share its phase, so that they wake an
-    /// idle member and its peers only once.
+    /// The timer at which idle streams send heartbeats. The timers of all streams tick at the same instants,
+    /// so that the heartbeats wake an idle member and its peers only once in each period.
     pub(crate) fn beats(&self) -> Interval {
         let period = self.period();
         let mut beats = interval_at(self.last_beat(Instant::now() + period), period);
@@ -242,8 +244,8 @@ impl Hub {
 
     // ------------------------------------------------------------ sending
 
-    /// Queues messages; [`Hub::flush`] follows. New entries may be delayed for members that
-    /// `can_defer_append` names.
+    /// Queues messages; the caller must call [`Hub::flush`] afterwards. If `can_defer_append` returns true
+    /// for a member, an append to that member may be delayed, so that it can be joined with the next appends.
     pub(crate) fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         let mut lost = false;
         let mut waits = false;

@@ -16,7 +16,7 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
 /// Cairn only: [`Database::live_bytes`](crate::Database::live_bytes).
 pub(crate) const DATABASE_LIVE: HeaderName = HeaderName::from_static("x-cairn-database-live");
-/// Cairn only: its release. The header distinguishes a Cairn member from an etcd member.
+/// Cairn only: the sender's release of Cairn. The header distinguishes a Cairn member from an etcd member.
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
 /// Cairn only: the sender accepts databases at [`SNAPSHOT_PAIRS`](crate::paths::SNAPSHOT_PAIRS).
 pub(crate) const ACCEPTS_PAIRS: HeaderName = HeaderName::from_static("x-cairn-accepts-pairs");
@@ -81,7 +81,7 @@ impl Program {
     }
 }
 
-/// What a request of a peer with this cluster's ID presents.
+/// What is known about the sender of a request that has this cluster's ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting<'a> {
     /// The sender's member ID.
@@ -100,7 +100,7 @@ pub struct Greeting<'a> {
 /// The reason why a peer with this cluster's ID is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The peer's log began with another state, or may have.
+    /// The peer's origin differs from this member's, or may differ.
     OtherOrigin,
     /// The peer or this member had another data directory when they last connected.
     OtherDirectory,
@@ -146,7 +146,7 @@ pub(crate) fn id_text(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// The id in such a text.
+/// Parses an id in the form that [`id_text`] writes.
 pub(crate) fn parse_id(text: &str) -> Option<u64> {
     // The standard parser would also accept a sign.
     let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -187,7 +187,7 @@ pub(crate) fn hex_value(id: u64) -> HeaderValue {
     HeaderValue::from_str(&id_text(id)).unwrap_or(HeaderValue::from_static("0"))
 }
 
-/// A header as text; empty if it is missing or no text.
+/// The value of a header as text; empty if the header is missing or its value is not text.
 pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }

@@ -5,7 +5,7 @@
 //! Members exchange many small messages, most of them appends, and sometimes a snapshot, whose body this
 //! crate calls the *database*. Some members are slow, down, of another version or of another cluster, or were
 //! removed. None of that may delay messages to the others. Raft allows messages to be lost if that is
-//! reported, but memory must not grow, and each message should cost few system calls.
+//! reported. The memory for unsent messages must be bounded, and each message should cost few system calls.
 //!
 //! # Idea
 //!
@@ -32,11 +32,11 @@
 //! ([`Events::unreachable`]). All messages of one read are one call of [`Events::receive`], and all that wait
 //! for a peer are one write.
 //!
-//! An idle stream carries a heartbeat every few seconds, and is closed after three times as long without one.
-//! Streams that end are dialled again for ever. If a host *refuses* connections after all its streams have
-//! ended, the process there is dead, and the others need not wait for an election timeout ([`Events::gone`]).
-//! A peer that is silent may be alive. If its probes succeed only on a new connection, a firewall may have
-//! forgotten the old ones, and the streams are dialled again at once.
+//! An idle stream carries a heartbeat every few seconds, and is closed if nothing arrives for three such
+//! intervals. Streams that end are dialled again for ever. If a host *refuses* connections after all its
+//! streams have ended, the process there is dead, and the others need not wait for an election timeout
+//! ([`Events::gone`]). A peer that is silent may be alive. If requests that probe it succeed only on a new
+//! connection, a firewall may have forgotten the old connections, and the streams are dialled again at once.
 //!
 //! A *link* is everything that this member keeps for one peer, and the *hub* has all links. The *pipeline*
 //! posts single messages to a peer without streams. *Pairs* is Cairn's own snapshot format, a sequence of
@@ -62,7 +62,8 @@
 //! # What is left out
 //!
 //! The two streams from before etcd 2.1. Without TLS and without a [`Secret`], any client that knows the
-//! cluster ID can post messages, of which [`Events::check_posted`] refuses some.
+//! cluster ID can post messages: the sender is not authenticated, and [`Events::check_posted`] refuses only
+//! some of these messages.
 //!
 //! # The map
 //!
@@ -182,7 +183,7 @@ pub struct PeerStatus {
     pub active_since: Option<Instant>,
     /// The number of streams to the peer, two at most.
     pub listening: usize,
-    /// How often all streams from it have ended.
+    /// The number of times that the last open stream from the peer has ended.
     pub disconnects: u64,
     /// Bytes of messages and databases sent to it.
     pub sent_bytes: u64,
@@ -285,9 +286,9 @@ impl Peers {
         self.flush();
     }
 
-    /// The first half of [`Peers::send`]: queues messages in their order. Appends may be delayed by some
-    /// milliseconds, to be joined with the next ones, for members that `can_defer_append` names: a quorum
-    /// exists without them (`raft::Raft::can_defer_append`).
+    /// The first half of [`Peers::send`]: queues messages in their order. `can_defer_append` returns true for
+    /// a member without which a quorum exists (`raft::Raft::can_defer_append`). Appends to such a member may
+    /// be delayed by some milliseconds, to be joined with the next ones.
     pub fn queue(&self, messages: Vec<Message>, can_defer_append: impl Fn(NodeId) -> bool) {
         self.0.hub.queue(messages, can_defer_append);
     }
@@ -308,7 +309,7 @@ impl Peers {
         self.0.hub.link(id).is_some_and(|link| link.accepts_pairs.load(Ordering::Relaxed))
     }
 
-    /// Counts a refused message of `from`, and logs some of them.
+    /// Counts a message from the peer `from` that this member has refused. Only some refusals are logged.
     pub fn refused(&self, from: NodeId, why: impl fmt::Display) {
         self.0.hub.refused(from.0, &why);
     }
@@ -328,8 +329,8 @@ impl Peers {
         Some(self.0.hub.link(id)?.connected_address()?.url())
     }
 
-    /// True if this member is connected to peers, but none of them is connected to it. If that lasts, they
-    /// have a wrong address for it.
+    /// True if this member has dialled a peer successfully, but no peer has dialled this member. If that
+    /// lasts, the peers have a wrong address for this member.
     pub fn is_unreachable(&self) -> bool {
         let links = self.0.hub.links();
         !links.iter().any(|link| link.is_listening())
@@ -356,8 +357,8 @@ impl Peers {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))
     }
 
-    /// The peer URL at which a member cannot be reached, and the error. It may still be connected at a former
-    /// one.
+    /// The peer URL at which a member cannot be reached, and the error. That member may still be connected
+    /// through a former URL.
     pub fn dial_failure(&self, id: u64) -> Option<String> {
         self.0.hub.member(id)?.dial_failure()
     }
@@ -365,7 +366,8 @@ impl Peers {
     /// True if the member `id` runs with another secret or with none, although it should have this member's.
     pub fn lacks_secret(&self, id: u64) -> bool {
         let Some(link) = self.0.hub.member(id) else { return false };
-        // etcd cannot have a secret, and a secret that allows unsigned requests does not demand one.
+        // The peer needs no secret if it runs etcd, which cannot have one, or if this member accepts unsigned
+        // requests.
         let is_excused =
             link.program.lock().etcd_version().is_some() || self.0.hub.settings.secret.takes_unsigned();
         link.lacks_secret.load(Ordering::Relaxed) && !is_excused
@@ -398,7 +400,7 @@ impl Peers {
     }
 
     /// The URLs of the peers that run etcd, and of those that have never connected if `may_run` returns true
-    /// for them. The applied member list may lack these peers.
+    /// for them. The result can include peers that are not in the member list that this member has applied.
     pub fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String> {
         let links = self.0.hub.links().into_iter().filter(|link| match *link.program.lock() {
             identity::Program::Etcd(_) => true,

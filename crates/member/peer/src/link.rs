@@ -34,7 +34,8 @@ pub(crate) struct Link {
     pub(crate) append: Channel,
     pub(crate) pipeline: Channel,
     pub(crate) counters: Counters,
-    /// Makes the readers dial again at once: the peer has opened a stream.
+    /// Makes the tasks that read from the peer dial again at once, because the peer has opened a stream to
+    /// this member or has new addresses.
     pub(crate) redial: Notify,
     /// Makes the readers replace their open streams, which may be dead.
     pub(crate) replace: Notify,
@@ -53,7 +54,8 @@ pub(crate) struct Link {
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// The delayed append, and a buffer for messages that are sent now.
+/// The messages that are not in a queue yet. `batcher` may delay an append, to join it with the next ones,
+/// and moves each message to `ready` when it is due.
 #[derive(Default)]
 struct Waiting {
     batcher: AppendBatcher,
@@ -111,7 +113,7 @@ pub(crate) struct Counters {
     pub(crate) snapshot_receive_failures: AtomicU64,
 }
 
-/// The result of [`Link::post`].
+/// The result of [`Link::post`], which queues a message for any route and not only for an HTTP POST.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Posted {
     /// A message is lost.
@@ -182,7 +184,8 @@ impl Link {
 
     // ------------------------------------------------------------ sending
 
-    /// Sends a message. An append may be delayed, in particular if a quorum exists without this peer.
+    /// Queues a message for a stream or for the pipeline. An append may be delayed first, in particular with
+    /// `can_defer`, which means that a quorum exists without this peer.
     pub(crate) fn post(&self, message: Message, can_defer: bool) -> Posted {
         // Locked until the message is in its queue, to keep the order.
         let Waiting { batcher, ready } = &mut *self.waiting.lock();
@@ -198,7 +201,8 @@ impl Link {
         posted
     }
 
-    /// Queues the delayed append if its delay has ended. Returns the end of the present delay.
+    /// Queues the delayed append if its delay has ended. If a message is still delayed, returns when it is
+    /// due.
     pub(crate) fn release(&self, now: Instant) -> Option<Instant> {
         let Waiting { batcher, ready } = &mut *self.waiting.lock();
         batcher.release(now, ready);
@@ -208,7 +212,8 @@ impl Link {
         batcher.due()
     }
 
-    /// Records that the peer has forwarded a proposal, whose client waits on that peer.
+    /// Informs the batcher that the peer has forwarded a proposal. A client of that peer waits for the entry,
+    /// so a delay of its append would delay that client.
     pub(crate) fn note_proposal(&self) {
         self.waiting.lock().batcher.note_proposal();
     }
@@ -370,7 +375,8 @@ impl Link {
         self.append.is_attached() || self.message.is_attached()
     }
 
-    /// True if `process` claims to be this peer while another one is running at the peer's address.
+    /// True if the process with the random number `process` claims to be this peer, while a different process
+    /// is running at the peer's address.
     pub(crate) fn is_copy(&self, process: Option<u64>) -> bool {
         self.process().zip(process).is_some_and(|(original, process)| original != process)
     }
@@ -393,7 +399,8 @@ impl Link {
     }
 
     /// True if both streams from the peer are open, and no message that it posted earlier is still in flight.
-    /// The real peer then posts neither proposals nor a leader's messages.
+    /// The peer then sends proposals and a leader's messages only on its streams, so such a message in a POST
+    /// cannot come from the peer.
     pub(crate) fn has_both_streams(&self) -> bool {
         let Connectivity { both_since, dialed_in, .. } = *self.connectivity.lock();
         both_since.is_some_and(|since| since.elapsed() >= dialed_in + LAST_POSTS)
@@ -427,8 +434,8 @@ impl Link {
         self.connectivity.lock().ended
     }
 
-    /// Records the round-trip time of one `probe`, the smoothed `round_trip`, and the difference of the
-    /// clocks.
+    /// Records the result of a probe: `probe` is its own round-trip time, `round_trip` is the smoothed
+    /// round-trip time, and `clock_difference` is the difference between the two members' clocks.
     pub(crate) fn measured(&self, probe: Duration, round_trip: Duration, clock_difference: Duration) {
         let mut connectivity = self.connectivity.lock();
         connectivity.probes.rotate_right(1);

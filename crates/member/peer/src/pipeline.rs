@@ -91,7 +91,8 @@ async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
     }
 }
 
-/// Posts one message on the `reused` connection or on a new one, which then becomes idle.
+/// Posts one message on the `reused` connection, or on a new one if there is none. After the response, the
+/// connection is added to `idle`.
 async fn post(
     hub: &Arc<Hub>,
     link: &Link,
@@ -100,7 +101,8 @@ async fn post(
     body: Bytes,
 ) -> Result<PostOutcome, String> {
     let settings = &hub.settings;
-    // A restored member posts nothing to a peer that may have another origin.
+    // A restored member posts nothing to a peer that may have another origin. `None` means that the peer has
+    // presented no origin.
     if !hub.events.accepts(link.id, None) {
         return Err(identity::OTHER_STATE.to_owned());
     }
@@ -118,7 +120,8 @@ async fn post(
                 requests
             }
         };
-        // A signed request fails if another member has this address by now.
+        // Names the intended receiver, so that a signed request fails if another member has this address by
+        // now.
         requests.expect(Some(link.id));
         let sent = requests.send(Method::POST, paths::MESSAGE, headers, Content::Whole(body)).await;
         let response = sent.map_err(|error| error.to_string())?;
@@ -128,7 +131,7 @@ async fn post(
         idle.lock().push(requests);
         Ok(post_outcome(status, &text))
     };
-    // The limit includes the one for dialling.
+    // The exchange may have to connect first, so its time limit includes the dial timeout.
     let limit = settings.dial_timeout + settings.read_timeout;
     let sent = timeout(limit, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned()));
     if !matches!(sent, Ok(PostOutcome::Accepted)) {

@@ -1,5 +1,5 @@
 //! Probes a peer several times a second for the [health](crate::health) of its link, and measures its round
-//! trip and its clock.
+//! trip and its clock. A *miss* is a probe whose response is so late that a packet was probably lost.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::paths;
 /// The difference of clocks above which there is a warning.
 const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(1);
 
-/// The interval of the probes that measure the round trip. The choice of the leader needs recent ones,
-/// however long the timeouts are.
+/// The interval of the probes that measure the round trip. The choice of the best leader needs recent
+/// measurements, so a long read timeout does not lengthen this interval.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The header that pads some probes to a full packet, since a path with a wrong MTU drops only large packets.
@@ -43,20 +43,21 @@ pub(crate) fn response_body() -> String {
 
 /// Probes a peer until it is removed.
 pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
-    let longest = MEASURE_INTERVAL.min(hub.settings.read_timeout);
+    let measure_interval = MEASURE_INTERVAL.min(hub.settings.read_timeout);
     let mut open = None;
     let mut had_drift = false;
     let mut measure_at = Duration::ZERO;
     for turn in (0..3).cycle() {
         // The sleep ends at a multiple of the interval, so that the probes of all links share a wake-up.
-        let interval = link.health.lock().interval().min(longest);
+        let interval = link.health.lock().interval().min(measure_interval);
         sleep(interval - Duration::from_nanos((hub.now().as_nanos() % interval.as_nanos().max(1)) as u64))
             .await;
         let Some(address) = link.address() else { return };
-        // Every third probe is padded, and every probe after a recent miss.
+        // Every third probe is padded. After a recent miss, all probes are padded.
         let is_padded = turn == 0 || link.health.lock().is_suspect();
         let result = probe(&hub, &link, &address, &mut open, is_padded).await;
-        // Streams outlive a change of the peer's URLs, so only the probe tests the new ones.
+        // After a change of the peer's URLs, its streams stay connected to the old address. Only the probe
+        // tests the new address, so its result is recorded as an attempt to connect.
         if link.has_moved() {
             link.dialed(&address, result.as_ref().err());
         }
@@ -65,8 +66,8 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
             continue;
         };
         // Half an interval is subtracted, so that jitter does not postpone the measurement by a whole probe.
-        measure_at = hub.now() + longest - interval / 2;
-        // etcd's smoothing.
+        measure_at = hub.now() + measure_interval - interval / 2;
+        // The round trip is a moving average, with etcd's weights.
         let round_trip = match link.round_trip() {
             Some(before) => before.mul_f64(0.875) + took.mul_f64(0.125),
             None => took,
@@ -113,7 +114,7 @@ async fn probe(
     is_padded: bool,
 ) -> Result<ProbeResponse, String> {
     let settings = &hub.settings;
-    // A probe that is slower than this counts as a *miss*, which stands for a lost packet.
+    // A probe that is slower than this counts as a miss.
     let limit = link.health.lock().limit();
     let mut is_silent = false;
     let mut was_missed = false;
@@ -179,10 +180,11 @@ impl ProbeConnection {
         from: u64,
         is_padded: bool,
     ) -> Result<(ProbeResponse, ProbeConnection), String> {
-        const LONGEST: usize = 4096;
+        const MAX_BODY_BYTES: usize = 4096;
         let ProbeConnection { requests, driver, .. } = &mut self;
         let response = async {
-            // By this header, the proxies of fault tests delay a probe like the streams of its link.
+            // This header names the sender, so that a proxy in a fault test can delay the probe as much as
+            // the streams of the same link.
             let from = format!("{from:x}").parse().expect("digits are a valid header value");
             let mut headers = HeaderMap::from_iter([(FROM, from)]);
             if is_padded {
@@ -194,7 +196,7 @@ impl ProbeConnection {
             let response = response.map_err(|error| error.to_string())?;
             let status = response.status();
             let received = identity::text(response.headers(), &RECEIVED).parse().ok();
-            let text = Limited::new(response.into_body(), LONGEST).collect().await;
+            let text = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
             let text = text.map_err(|error| error.to_string())?.to_bytes();
             if status != StatusCode::OK {
                 return Err(format!("status {status}"));

@@ -15,7 +15,8 @@ pub struct ProbeCounts {
     pub slow: u32,
     /// The sum of the slow probes' times.
     pub slow_time: Duration,
-    /// The responses that came so late that the probe was a [miss](crate::Health).
+    /// The answered probes that were a [miss](crate::Health), that is, much slower than the probes before
+    /// them.
     pub late: u32,
     /// The probes without a response.
     pub failed: u32,

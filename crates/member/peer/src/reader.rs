@@ -30,9 +30,9 @@ use crate::identity::{self, hex_value, major_minor};
 use crate::link::{Link, count};
 use crate::paths;
 
-/// The delay after the first failure. It doubles each time, up to the setting `retry`. It is short, because
-/// the port of a process that has just exited may begin to refuse connections only slightly after its streams
-/// have closed.
+/// The delay before dialling again after the first failure. It doubles each time, up to the setting `retry`.
+/// It is short, so that a peer's exit is detected quickly: the peer's port may begin to refuse connections
+/// only slightly after its streams have closed, and the first dial can miss that.
 const FIRST_DELAY: Duration = Duration::from_millis(4);
 
 /// A stream that has lasted this long resets the backoff.
@@ -138,7 +138,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
             }
             Err(failure) => {
                 link.failed_at(&address);
-                // A peer that does not respond is not reported as lacking the secret.
+                // Only a peer that has declined the stream stays marked as lacking the cluster secret.
                 if !matches!(failure, Failure::Declined(_)) {
                     link.lacks_secret.store(false, Ordering::Relaxed);
                 }
@@ -168,7 +168,8 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
         }
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
-            // The peer has opened a stream, so it can be reached.
+            // The delay ends early if the peer may be reachable now: it has dialled this member, or has new
+            // addresses.
             () = redialled => {}
         }
     }
@@ -250,10 +251,11 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
     Ok(Stream { connection, body, process: identity::process(&head.headers) })
 }
 
-/// Records whether the peer knows the cluster secret. If the peer requires signatures, so does this member
-/// from now on, and it then accepts no stream from a peer without the secret.
+/// Records whether the peer knows the cluster secret. If the peer requires signatures, this member requires
+/// them too from now on. A member that requires signatures accepts no stream from a peer without the secret.
 async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result<(), Failure> {
     let secret = &hub.settings.secret;
+    // If the peer knows the secret: its ID, and whether it requires signatures.
     let trusted_peer = requests.trusted_peer().await;
     link.lacks_secret.store(secret.is_set() && matches!(trusted_peer, Ok(None)), Ordering::Relaxed);
     let is_required = trusted_peer?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
@@ -274,7 +276,8 @@ async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result
     Ok(())
 }
 
-/// Checks that the peer's version supports these streams. etcd before 2.1 has none, and 2.0 sent no version.
+/// Checks that the peer's version supports these streams. etcd supports them from 2.1 on. A peer that sends
+/// no version counts as etcd 2.0.
 fn check_version(ours: &str, headers: &HeaderMap) -> Result<(), Failure> {
     let theirs = identity::text(headers, &identity::VERSION);
     let number = if theirs.is_empty() { Some((2, 0)) } else { major_minor(theirs) };
@@ -288,10 +291,10 @@ fn check_version(ours: &str, headers: &HeaderMap) -> Result<(), Failure> {
 
 /// The reason in a response that refuses the stream.
 async fn declined(response: Response<Incoming>) -> Failure {
-    const LONGEST: usize = 4096;
+    const MAX_REASON_BYTES: usize = 4096;
     let status = response.status();
     let cluster = identity::text(response.headers(), &identity::CLUSTER_ID).to_owned();
-    let text = match Limited::new(response.into_body(), LONGEST).collect().await {
+    let text = match Limited::new(response.into_body(), MAX_REASON_BYTES).collect().await {
         Ok(text) => String::from_utf8_lossy(&text.to_bytes()).trim_end().to_owned(),
         Err(_) => String::new(),
     };
@@ -321,8 +324,9 @@ impl Stream {
                     if last.elapsed() >= limit {
                         return Poll::Ready(Poll::Ready(Failure::Silent));
                     }
-                    // The timer fires together with this member's last heartbeat before the deadline, if
-                    // there is one, to save a wake-up.
+                    // To save a wake-up, the timer is set to the last tick of this member's heartbeat timer
+                    // before the read timeout expires. If that tick has passed, the timer is set to the
+                    // expiry itself.
                     let beat = hub.last_beat(last + limit);
                     let end = last + limit;
                     deadline.as_mut().reset(if beat > Instant::now() { beat } else { end });

@@ -42,7 +42,7 @@ const UNSIGNED: &str = "unsigned";
 /// The beginnings of comments, and of the lines around a PEM block.
 const COMMENT_MARKS: [&str; 10] = ["#", ";", "//", "--", "/*", "* ", "% ", "<!--", "{#", "=="];
 
-/// An example that the manual has published.
+/// The example secret from the manual. It is public, and therefore refused.
 const PLACEHOLDER: &str = "put-the-generated-secret-here";
 
 /// The end of every message about an invalid secret.
@@ -87,9 +87,9 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// Reads secrets that are separated by commas or line ends, so that the end of a file's last line does
-    /// not count. Comment lines are skipped. A comment is never a secret, and neither is the example from the
-    /// manual.
+    /// Reads secrets that are separated by commas, line ends or blanks (see `secrets_in`). A file's final
+    /// newline is therefore not part of a secret. Comment lines are skipped. A comment is never a secret, and
+    /// neither is the example from the manual.
     ///
     /// # Errors
     /// The text is not a valid secret.
@@ -98,7 +98,8 @@ impl Secret {
         // Some programs keep the quotes of an environment file in the value.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
         let lines = unquoted.unwrap_or(text).split(['\r', '\n']).map(str::trim);
-        // Only lines of the highest kind that occurs hold secrets. The others are skipped as comments.
+        // `Line` ranks lines as `Comment` < `Marked` < `Plain`. Only the lines with the highest rank in this
+        // text hold secrets. The others are skipped as comments.
         let best = lines.clone().filter_map(Line::of).max();
         let (lines, comments): (Vec<&str>, Vec<&str>) =
             lines.partition(|line| Line::of(line).is_none_or(|kind| Some(kind) == best));
@@ -167,13 +168,14 @@ impl Secret {
     }
 }
 
-/// The kind of a line. Of the kinds that occur in a text, only lines of the last one in this order hold
-/// secrets.
+/// The kind of a line, from the lowest rank to the highest. Secrets are read only from the lines with the
+/// highest rank that occurs in the text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Line {
     /// Words after a comment mark, or a line of punctuation.
     Comment,
-    /// A secret that is commented out, or a random one that begins with such a mark.
+    /// A line that begins with a comment mark, but whose words are all long enough to be secrets. It is
+    /// either a secret that is commented out, or a random secret that happens to begin with the mark.
     Marked,
     /// A line without a comment mark.
     Plain,

@@ -37,7 +37,7 @@ use crate::signature::{Forged, ServerSession, Signed};
 use crate::writer::StreamBody;
 use crate::{Other, Remote, paths, probe, snapshot};
 
-/// How long the head of a request may take.
+/// How long the request line and the headers of a request may take to arrive.
 pub(crate) const HEAD: Duration = Duration::from_secs(10);
 
 /// How long a write of a response may block, unless the response is a stream. The limit only frees the memory
@@ -45,10 +45,11 @@ pub(crate) const HEAD: Duration = Duration::from_secs(10);
 /// receiver can detect a silent link.
 const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 
-/// The longest posted message, in bytes. Longer ones arrive by streams, which this member has opened.
+/// The longest posted message, in bytes. A longer message can arrive only on a stream that this member has
+/// dialled.
 pub(crate) const LONGEST_MESSAGE: usize = 64 << 20;
 
-/// The longest body of a request that is not raft's, bytes.
+/// The longest body of a request that is not Raft's, in bytes.
 const LONGEST_OTHER: usize = 16 << 20;
 
 /// The error texts for a missing and for an invalid signature.
@@ -193,7 +194,7 @@ async fn sign(request: &Signed, response: &mut PeerResponse) {
 /// signatures are required, only the public routes are served without one.
 ///
 /// # Errors
-/// The reason for the sender.
+/// The request is refused. The error is the text to send back.
 fn admit(
     hub: &Hub,
     server_session: &ServerSession,
@@ -228,8 +229,9 @@ async fn respond(
     other: mpsc::Sender<Other>,
 ) -> PeerResponse {
     let path = request.uri().path();
-    // Requests from browsers are refused. A browser's GET may lack the header `Origin`, so streams, which
-    // alone return keys, also refuse `Accept-Language`.
+    // Requests from browsers are refused, and are recognized by the header `Origin`. A browser's GET may lack
+    // that header. Streams are the only responses with keys, so a request for a stream is also refused if it
+    // has `Accept-Language`.
     let has = |name| request.headers().contains_key(name);
     if has(http::header::ORIGIN) || path.starts_with(paths::STREAM) && has(http::header::ACCEPT_LANGUAGE) {
         return refuse(StatusCode::FORBIDDEN, "requests from web pages are not accepted");
@@ -252,7 +254,7 @@ async fn respond(
 
 // ---------------------------------------------------------------- raft's paths
 
-/// Opens a stream to a peer.
+/// Responds to a peer that dials a stream, on which this member then sends its messages to that peer.
 fn stream(hub: &Arc<Hub>, request: &Request<Incoming>, path: &str) -> PeerResponse {
     if request.method() != Method::GET {
         return not_allowed(&Method::GET);
@@ -325,7 +327,8 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
         return refuse(code, why);
     }
     let Some(link) = hub.member(from) else {
-        // The peer may have been added while this member was behind. From now on it can be sent messages.
+        // The peer may have joined the cluster while this member was behind. It gets a link, as a non-member
+        // (`false`), so that messages can be sent to it from now on.
         hub.add(from, &identity::peer_urls(headers), false);
         tracing::warn!("remote-peer-id-from" = sender_id, "failed to find remote peer in cluster");
         return refuse(StatusCode::NOT_FOUND, "error sender not found");
@@ -418,8 +421,8 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
     Ok(())
 }
 
-/// Refuses a posted message that must be forged. A member whose streams are open here sends proposals and a
-/// leader's messages only on those streams.
+/// Refuses a posted message that can only be a forgery. For example, a peer that has both streams to this
+/// member open sends its proposals, appends, heartbeats and `TimeoutNow` only on those streams.
 fn check_posted(hub: &Hub, message: &Message) -> Result<(), SuspectMessage> {
     // In a request for a leadership transfer, `from` is the member that is to lead, which may be this one.
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
@@ -465,7 +468,8 @@ fn probing(hub: &Hub, server_session: &ServerSession, headers: &HeaderMap) -> Pe
     response
 }
 
-/// Checks the headers of a POST. An unknown sender can be sent messages from now on.
+/// Checks the headers of a POST. An unknown sender gets a link, so that messages can be sent to it from now
+/// on.
 fn check_sender(hub: &Arc<Hub>, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
     let sender_id = identity::text(headers, &FROM);
     let rejected = |(code, why): (StatusCode, &str)| {
@@ -514,7 +518,8 @@ async fn read(hub: &Hub, request: Request<Incoming>, longest: usize) -> Result<R
     }
 }
 
-/// Reads a body of at most `longest` bytes within the memory `budget`. It may pause for `limit`.
+/// Reads a body of at most `longest` bytes within the memory `budget`. Fails if no data arrives for the time
+/// `limit`.
 async fn collect(body: Incoming, longest: usize, budget: &Budget, limit: Duration) -> Result<Bytes, String> {
     let mut share = budget.share();
     let mut body = Limited::new(body, longest);

@@ -25,26 +25,26 @@ pub struct Settings {
     pub min_cluster_version: &'static str,
     /// The directory for databases that this member receives. Created if it is missing.
     pub snapshot_dir: PathBuf,
-    /// The certificates for peers behind `https` and `unixs`.
+    /// The TLS client for peers whose URLs have the scheme `https` or `unixs`.
     pub tls: tls::Client,
     /// The secret of the cluster's members.
     pub secret: Secret,
-    /// The TLS settings of the client port, if it requires certificates. A certificate that they accept does
-    /// not prove a peer.
+    /// The TLS settings of the client port, if it requires certificates. A certificate that the client port
+    /// accepts may belong to any client, so it does not prove that its owner is a peer.
     pub client_tls: Option<tls::Server>,
-    /// The scale of the probes' intervals and limits.
+    /// Raft's election timeout, from which the intervals and time limits of the probes are derived.
     pub election_timeout: Duration,
     /// The time limit of a connection attempt.
     pub dial_timeout: Duration,
-    /// A stream that is silent for this long is closed. Writers send a heartbeat three times as
-    /// often.
+    /// A stream that is silent for this long is closed. An idle stream's writer sends three heartbeats within
+    /// this time.
     pub read_timeout: Duration,
-    /// A stream or a request to a peer that reads nothing for this long is closed.
+    /// If a peer reads nothing of a stream or a request for this long, the connection is closed.
     pub write_timeout: Duration,
     /// The longest delay between two attempts to connect.
     pub retry: Duration,
-    /// The bytes of messages that may wait for one stream, and of the bodies of all requests that are
-    /// arriving.
+    /// The most bytes of messages that may wait for one stream. The same limit applies separately to the
+    /// bodies of all arriving requests together.
     pub queue_bytes: usize,
 }
 

@@ -10,12 +10,12 @@
 //! ```
 //!
 //! The first exchange is the *handshake*. `a` and `b` are random, and the requests of a connection are
-//! counted. So a signature is valid once: not on another connection, nor at another member. No clock is used,
-//! since those of members may differ. A member that has no secret responds without a proof, and gets unsigned
-//! requests. The messages of a stream are not signed, only its opening.
+//! counted: the `1` above is that count. So a signature is valid once: not on another connection, nor at
+//! another member. No clock is used, since those of members may differ. A member that has no secret responds
+//! without a proof, and gets unsigned requests. The messages of a stream are not signed, only its opening.
 //!
-//! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to
-//! a client that has sent its own.
+//! A proof lets its receiver guess the secret offline. So a member that requires signatures sends its proof
+//! only to a client that has sent a valid proof.
 //!
 //! `a` begins and `b` ends with [`VERSION`], and `b` also shows whether the member requires signatures. Both
 //! numbers are part of every signature, so these marks cannot be changed in transit. A handshake without the
@@ -36,7 +36,7 @@ const NONCE: HeaderName = HeaderName::from_static("x-cairn-nonce");
 /// A proof for each secret that the sender knows. In a response, the member's id and random number come
 /// first.
 const PROOF: HeaderName = HeaderName::from_static("x-cairn-proof");
-/// The signature of a request or a response. The trailer with this name is that of its body.
+/// As a header, the signature of a request or a response. As a trailer, the signature of a streamed body.
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-cairn-signature");
 /// The SHA-256 of the body, or [`LATER`].
 const DIGEST: HeaderName = HeaderName::from_static("x-cairn-digest");
@@ -57,7 +57,7 @@ const OF_MEMBER: &[u8] = b"cairn member";
 const OF_REQUEST: &[u8] = b"cairn request";
 const OF_BODY: &[u8] = b"cairn body";
 
-/// Signs parts, each with its length.
+/// Signs the [`joined`] parts, and returns the signature in hexadecimal.
 fn sign(key: &hmac::Key, parts: &[&[u8]]) -> String {
     hex(hmac::sign(key, &joined(parts)).as_ref())
 }
@@ -194,7 +194,8 @@ impl Signer {
         self.0.numbers.strip_suffix(VERSION).is_some_and(|rest| rest.ends_with(REQUIRED))
     }
 
-    /// Checks the response to the last signed request. Its extension [`SignedBody`] then checks the body.
+    /// Checks the response to the last signed request, and adds the extension [`SignedBody`] to it, with
+    /// which the caller checks the body.
     pub(crate) fn check<B>(&self, response: &mut Response<B>) -> Result<(), Forged> {
         let Signer(session) = self;
         let headers = response.headers();

@@ -14,13 +14,13 @@ use tls::{Incoming, Listener};
 use tokio::time::timeout;
 
 /// How long a connection may last.
-const LIMIT: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Responds to every request with status 503 and a JSON text, for as long as the runtime lives.
 pub async fn respond_to_all(listener: Listener, text: impl Fn() -> Bytes) {
     let Ok(listening) = listener.listen() else { return };
-    let take = move |incoming| drop(tokio::spawn(timeout(LIMIT, respond(incoming, text()))));
-    listening.accept_each(std::future::pending(), take).await;
+    let serve = move |incoming| drop(tokio::spawn(timeout(CONNECTION_TIMEOUT, respond(incoming, text()))));
+    listening.accept_each(std::future::pending(), serve).await;
 }
 
 async fn respond(incoming: Incoming, text: Bytes) {
@@ -32,6 +32,6 @@ async fn respond(incoming: Incoming, text: Bytes) {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         std::future::ready(Ok::<_, Infallible>(response))
     });
-    // The other end may have closed the connection.
+    // An error is ignored, since the other end may simply have closed the connection.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }

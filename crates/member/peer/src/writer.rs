@@ -17,7 +17,8 @@ use crate::framing::{Encoder, Kind};
 use crate::hub::Hub;
 use crate::link::{Link, count};
 
-/// The bytes of messages that are joined into one piece.
+/// The limit on the bytes of messages that are joined into one *piece*, which is one frame of the response
+/// body.
 const PIECE: usize = 1 << 20;
 
 /// The response body of a stream. Each poll encodes the messages that wait for the peer as one piece.
@@ -38,12 +39,13 @@ pub(crate) struct StreamBody {
 }
 
 impl StreamBody {
-    /// Replaces any other stream of this kind to this peer; `None` if the peer is being removed.
+    /// Opens a stream, which replaces any other stream of this kind to this peer. Returns `None` if the peer
+    /// is being removed.
     pub(crate) fn attach(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) -> Option<StreamBody> {
         let replaces = link.channel(kind).is_attached();
         let generation = link.channel(kind).attach()?;
         if replaces {
-            // The last messages of the replaced stream may never arrive.
+            // The last messages of the replaced stream may never arrive, so they are reported as lost.
             hub.lost(&link);
         }
         // `false` marks a stream from this member to the peer.
@@ -110,7 +112,7 @@ impl Drop for StreamBody {
                 "remote-peer-id" = id,
                 "lost TCP streaming connection with remote peer"
             );
-            // The last messages may not have arrived.
+            // The last messages may not have arrived, so they are reported as lost.
             self.hub.lost(&self.link);
         }
     }

@@ -10,8 +10,9 @@ use crate::upstream::LONGEST_LIMIT;
 use crate::window::Backlog;
 use crate::wire::{Call, NextPiece, Piece, Reason, Refusal, Request, Response};
 
-/// Fetches a snapshot from `url` for the replica that sends `request` and is at `revision`, and passes the
-/// pieces to `store`. At most `window_bytes` are requested ahead.
+/// Fetches a snapshot from `url`, and passes each piece to the callback `store`. `request` is the template of
+/// all requests, with this replica's position in the log, and `revision` is the replica's current revision.
+/// At most `window_bytes` are requested ahead.
 ///
 /// # Errors
 /// The source has failed, its snapshot is older than the replica's data, or `store` has failed.
@@ -24,15 +25,19 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
 ) -> Result<SnapshotMeta, Error> {
     let malformed = || Error::Failed("its snapshot is malformed".to_owned());
     let mut series = Series::new(link, window_bytes);
+    // `accepts_pairs` announces that this replica reads Cairn's own snapshot format, a sequence of keys and
+    // values.
     let mut next = NextPiece { accepts_pairs: true, ..NextPiece::default() };
     loop {
-        // Waits for the oldest response. None means that there is room to send another request first.
+        // Waits for the response to the oldest request. The future `room(true)` completes when another
+        // request may be sent. If that happens first, `series.next` returns None.
         let Some(((), took, response)) = series.next(series.room(true)).await else {
             let turn = series.turn();
-            // The first piece is short, since no other request can be sent until its response names the
-            // transfer.
+            // The source assigns the download an ID, `transfer`, which is 0 until the first response. No
+            // other request can be sent without that ID, so the first request asks for only one byte.
             let bytes = if next.transfer == 0 { 1 } else { turn.bytes };
             let call = Some(Call::Snapshot(NextPiece { bytes, ..next }));
+            // `LONGEST_LIMIT` is the longest timeout that a replica gives a request.
             series.push(
                 (),
                 link.send(url, Request { call, turn: Some(turn), ..request.clone() }, LONGEST_LIMIT),
@@ -40,7 +45,8 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             continue;
         };
         let Response { source, refusal, piece, .. } = response?;
-        // Later requests are for this very process, and may overlap.
+        // Later requests are addressed to the source process that has responded, and several of them may be
+        // in flight at once.
         series.address(Some(&source));
         refusal.map_or(Ok(()), |refusal| Err(Error::Refused(refusal)))?;
         let piece = piece.ok_or_else(malformed)?;

@@ -14,18 +14,22 @@ use tokio::sync::watch;
 use crate::series::Turns;
 use crate::wire::Position;
 
-/// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
+/// The most bytes of entries in the [`Tail`]. A replica that is further behind is served from the log on
+/// disk.
 const TAIL_BYTES: usize = 4 << 20;
-/// The time after which a silent replica counts as gone. `FORGET_AFTER` is the time for which it is still
-/// listed.
+/// The time after which a silent replica counts as gone.
 const GONE_AFTER: Duration = Duration::from_secs(60);
+/// The time after which a silent replica is no longer listed.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the log is kept for a silent replica. One that installs a large snapshot is silent for minutes.
 const KEEP_LOG: Duration = Duration::from_secs(600);
-/// The longest time that [`Feed::drain`] waits for followers, and the interval of its checks.
+/// The longest time that [`Feed::drain`] waits for followers. A follower also counts as active for this long
+/// after a request.
 const DRAIN: Duration = Duration::from_secs(1);
+/// The interval at which [`Feed::drain`] checks the followers.
 const DRAIN_POLL: Duration = Duration::from_millis(10);
-/// The interval of reports. An older report counts as lag.
+/// The interval at which a replica reports. Once a report is older than three intervals, its age is added to
+/// the replica's lag.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The most replicas that are listed.
 const MAX_REPORTS: usize = 10_000;
@@ -51,6 +55,7 @@ pub struct Feed {
 /// The ID and the name of a replica. Copies of a data directory share an ID.
 type Identity = (u64, String);
 
+/// The most recently applied entries, which are served from memory.
 #[derive(Default)]
 struct Tail {
     entries: VecDeque<Entry>,
@@ -158,7 +163,8 @@ impl Feed {
         let _ = self.last.subscribe().wait_for(|last| *last >= index).await;
     }
 
-    /// The entry `after`, and up to `count` that follow it within `bytes`. None if it is not in memory.
+    /// Returns the position of the entry `after`, and up to `count` entries that follow it. They total at
+    /// most `bytes`, except that the first may have any size. `None` if the entry `after` is not in memory.
     pub(crate) fn read(&self, after: u64, count: usize, bytes: usize) -> Option<(Position, Vec<Entry>)> {
         let tail = self.tail.lock();
         let at = usize::try_from(after.checked_sub(tail.entries.front()?.index.0)?).ok()?;
@@ -174,7 +180,7 @@ impl Feed {
         Some((Position::of(&base), entries))
     }
 
-    /// Stores the reports of the follower `from`: its own, and then those of the replicas behind it.
+    /// Stores the reports of the follower `from`: its own, and then those of the replicas that copy from it.
     pub(crate) fn note_reports(&self, from: u64, mut replicas: Vec<Replica>, now: Duration) {
         let from = (from, replicas.first().map(|sender| sender.name.clone()).unwrap_or_default());
         let mut reports = self.reports.lock();
@@ -224,8 +230,8 @@ impl Feed {
                     let is_current = replica.is_current && overdue.is_zero();
                     let mut aged = Replica { silence, lag, is_current, ..replica.clone() };
                     if !overdue.is_zero() {
-                        // The replica's last problems are not reported, since it may have been switched off
-                        // on purpose.
+                        // A silent replica may have been switched off on purpose. So its last problems, its
+                        // number of revoked certificates and its standby flag are cleared.
                         (aged.problems, aged.revoked, aged.is_standby) = Default::default();
                     }
                     newest.insert(identity, aged);

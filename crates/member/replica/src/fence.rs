@@ -1,15 +1,17 @@
-//! The steps of a planned promotion of a replica. [`apply::Lineage`] explains why at most one side accepts
-//! writes.
+//! The steps of a planned promotion of a replica. [`apply::Lineage`] explains why the old and the new cluster
+//! never both accept writes.
 //!
 //! The replica raises the fence, so that the cluster refuses writes. It then stores a new incarnation on
-//! disk, its *claim*, and makes the cluster *hand over* to that incarnation. Both entries come back through
-//! the feed, after all writes that the cluster has accepted. Each step can be interrupted and repeated.
+//! disk, its *claim*, and makes the cluster *hand over* to that incarnation. The fence and the handover are
+//! log entries. Both reach the replica through the feed, after all writes that the cluster has accepted. Each
+//! step can be interrupted and repeated.
 
 use std::io;
 
 use apply::{ChangeFence, Fence, FenceAction, Lineage};
 
-/// The number of a fence, and the incarnation to which a replica has asked it to hand over.
+/// The number of a fence, and the incarnation to which a replica has asked the fenced cluster to hand over.
+/// `None` if the replica has made no claim.
 pub type Claim = Option<(u64, u64)>;
 
 /// The reason why a step of a promotion has failed.
@@ -95,7 +97,8 @@ pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, Fen
     }
 }
 
-/// Raises the fence `number` for this replica, if the cluster has these members.
+/// Raises the fence with this `number` for this replica, provided that the cluster's members are still
+/// `members`.
 ///
 /// # Errors
 /// The fence is not raised for this replica, or that is unknown.
@@ -134,9 +137,12 @@ pub async fn hand_over(host: &impl FenceHost, claim: Claim) -> Result<u64, Fence
     Err(FenceError::Overtaken)
 }
 
-/// Lifts the fence. Each fence has a number, which a lift increments, so this also invalidates a fence that a
-/// promotion is about to raise. Returns false if there was none. `knows_fences` checks whether all members
-/// support fences. If not, no promotion can raise one, and the entry would stop those members.
+/// Lifts the fence, and returns whether the cluster was fenced.
+///
+/// The lift is proposed even without a fence: it increments the fence number, and so invalidates a fence that
+/// a promotion is about to raise. The exception is an unfenced cluster in which some member does not support
+/// fences, which `knows_fences` checks. No promotion can raise a fence there, and the lift's log entry would
+/// stop that member.
 ///
 /// # Errors
 /// The cluster is still fenced, or that is unknown.

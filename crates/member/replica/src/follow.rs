@@ -1,5 +1,14 @@
 //! The tasks of a replica: it follows the log, forwards reads and writes, measures its lag, and chooses its
 //! source.
+//!
+//! In [`Upstream`], `wanted` is the source that the replica follows or will follow next, and `attached` is
+//! the source in use, to which reads and writes are forwarded. The *time limit* (`state.limit`) is how long a
+//! source may be silent; it lies between [`SHORTEST_LIMIT`] and [`LONGEST_LIMIT`]. `give_up` records the
+//! failure of a source, and switches to the next one.
+//!
+//! A [`Series`] stores a *note* with each request, and returns it with the response. Its future
+//! `room(condition)` completes when another request may be sent, and never if the condition is false. Its
+//! requests overlap only after `address` has named the process that must serve them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,13 +27,13 @@ use crate::upstream::{Forwarded, LONGEST_LIMIT, Reader, SHORTEST_LIMIT, Upstream
 use crate::window::Backlog;
 use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response, Turn};
 
-/// The pause after all sources have failed. The longer `RETRY_REFUSED` applies if the last one has refused
+/// The pause after all sources have failed. The longer `RETRY_REFUSED` applies if the last source has refused
 /// this replica's history.
 const RETRY: Duration = Duration::from_millis(100);
 const RETRY_REFUSED: Duration = Duration::from_secs(1);
 /// The pause after a snapshot could not be stored. Each attempt makes the source read its whole database.
 const RETRY_DISK: Duration = Duration::from_secs(10);
-/// The bytes of commands in one request.
+/// No further command is added to a request that has this many bytes of commands.
 const BATCH_BYTES: usize = 1 << 20;
 /// No more commands are sent while this many bytes of them are in flight.
 const WRITE_WINDOW: usize = 2 << 20;
@@ -78,7 +87,8 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
 
 /// Marks this replica's history as abandoned if a source has continued with another history. It is called
 /// only once all sources have failed, since a single such source may be an old copy of the cluster that was
-/// started by mistake. `disowned` is the refusal of such a source.
+/// started by mistake. `state.disowned` is set once such a source has refused this replica, and describes
+/// that refusal.
 fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut state = upstream.state.lock();
     if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
@@ -88,14 +98,15 @@ fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     publish(host, upstream);
 }
 
-/// Doubles the time for which a source may be silent. Returns false if the limit is at its maximum already.
+/// Doubles the time limit. Returns false if the limit is at its maximum already.
 fn raise_limit(upstream: &Upstream) -> bool {
     let limit = &mut upstream.state.lock().limit;
     std::mem::replace(limit, (2 * *limit).min(LONGEST_LIMIT)) < LONGEST_LIMIT
 }
 
-/// Whether a request for entries has timed out only because the link is slow. The replica then stays with its
-/// source, since no other one keeps the log for it.
+/// Whether a request for entries has timed out only because the link is slow: the replica is catching up, and
+/// the source still responds promptly to an empty request. The replica then stays with its source, since no
+/// other source retains the entries that it needs.
 async fn is_only_slow(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -> bool {
     // Planted: slow-source-left.
     !planted::is("slow-source-left")
@@ -123,11 +134,12 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
 /// Fetches and stores entries until a request fails.
 async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url: &'a Url) -> Error {
     let mut reported: Option<Duration> = None;
-    // Sends the next request for entries. The series stores a `needed` index with it: the last read index,
-    // which is known to be committed. A source that has no new entries although that index is higher is
-    // behind the cluster.
+    // Sends the next request for entries. The request's note is `needed`: the last read index, which is known
+    // to be committed, or 0 if the request carries reports. If the source has no new entries although
+    // `needed` is above the replica's last entry, the source is behind the cluster.
     let mut request_entries = |series: &mut Series<'a, H, u64, _>, position| {
-        // The first request only checks the position, since no other request can be sent until it returns.
+        // The first request has the default turn, and only lets the source check the replica's position. It
+        // should return quickly, since no other request can be sent until then.
         let turn = Some(if reported.is_some() { series.turn() } else { Turn::default() });
         let (reports, needed) = if reported.is_none_or(|at| host.now() >= at + REPORT_INTERVAL) {
             reported = Some(host.now());
@@ -164,7 +176,7 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         };
         series.measure(took, entries.iter().map(Entry::size).sum(), backlog);
         batch.extend(entries);
-        // Later requests are for this very process, and may overlap.
+        // Later requests are addressed to the process that has responded, and so may overlap.
         series.address(Some(&response.source));
         attach(upstream, url, response, took);
         publish(host, upstream);
@@ -204,11 +216,12 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
     }
 }
 
-/// Makes the entries up to `last` durable, and waits until the previous ones are applied.
+/// Makes `entries`, which end at `last`, durable. Then waits until the entries of the previous call are
+/// applied.
 async fn store(host: &impl ReplicaHost, upstream: &Upstream, entries: Vec<Entry>, last: Position) {
     host.append(entries).await;
     let before = std::mem::replace(&mut upstream.state.lock().position, last);
-    // While the cluster is fenced, the next entry may be the handover, so these entries must be applied too.
+    // While the cluster is fenced, `entries` may contain the handover, so the wait includes them too.
     host.feed().wait_for(if host.lineage().fence.is_some() { last.index } else { before.index }).await;
 }
 
@@ -234,7 +247,8 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     }
     if source.leader != 0 {
         state.problems.remove(url);
-        // A source with an empty path is a member, and any other is a replica.
+        // A source whose `path` is empty is a member, and any other is a replica. `named` has the URLs of
+        // `--replica-of`.
         state.learned.record_role(&upstream.named, url, source.path.is_empty());
     }
     if source.leader != 0 && !source.is_abandoned {
@@ -257,7 +271,8 @@ fn use_source(upstream: &Upstream, url: &Url) {
 }
 
 /// Catches up with the log of the source `url`. If the source was promoted and this replica has all data from
-/// before, the source's `succession` record is enough. Otherwise a snapshot is fetched.
+/// before the promotion, it only applies `succession`, the source's record of that promotion. Otherwise a
+/// snapshot is fetched.
 async fn catch_up(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -291,7 +306,7 @@ async fn catch_up(
                 host.install(url, Request { report, ..upstream.request(host, None) }).await?
             }
         };
-    // This source has kept the entries that follow.
+    // The replica stays with this source, which has retained the entries after `position`.
     upstream.wanted.send_replace(Url::clone(url));
     let mut state = upstream.state.lock();
     (state.position, state.term) = (position, state.term.max(position.term));
@@ -323,7 +338,7 @@ async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
 }
 
 /// Gets a read index for `readers`. If that takes long, the replica switches to another source, or keeps
-/// waiting if it has none.
+/// waiting if there is no other source.
 async fn read(
     host: &impl ReplicaHost,
     upstream: &Upstream,
@@ -364,7 +379,7 @@ async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut series = Series::new(host, 0);
     let mut used = Err(Error::TimedOut);
     loop {
-        // The value that the series stores with each request is the size of its commands.
+        // The note of each request is the size of its commands.
         let room = series.room(series.notes().sum::<usize>() < WRITE_WINDOW);
         let due = async {
             room.await;
@@ -428,7 +443,8 @@ async fn propose(
             Ok(_) | Err(Error::TimedOut) => Forwarded::Sent,
             Err(Error::Unreachable(_)) => Forwarded::NotSent,
             Err(error) => match error.reason() {
-                // A response without a valid signature counts as incompatible, too.
+                // `Incompatible` is also the reason for a response without a valid signature, so the source
+                // may have accepted the commands.
                 None | Some(Reason::Unknown | Reason::Incompatible) => Forwarded::Interrupted,
                 Some(Reason::Busy) => Forwarded::Busy,
                 Some(_) => Forwarded::NotSent,
@@ -442,7 +458,7 @@ async fn propose(
 /// missing.
 async fn probe(host: &impl ReplicaHost, upstream: &Upstream) {
     loop {
-        // The sender lives as long as `upstream`.
+        // Wait until a source is in use. This cannot fail, since `upstream` owns the channel's sender.
         let _ = upstream.attached.subscribe().wait_for(Option::is_some).await;
         let began = host.now();
         let Some(index) = upstream.read_index().await else {

@@ -70,7 +70,8 @@ pub trait Host: Link {
     /// The election timeout, and the time for which a client's request waits.
     fn timeouts(&self) -> (Duration, Duration);
 
-    /// The refusal for all replicas, if this process must not serve as a source at present.
+    /// If this process must not serve as a source at present, the refusal that every request of a replica
+    /// gets.
     fn obstacle(&self) -> Option<Refusal>;
 
     /// The recent entries and the known replicas.
@@ -80,7 +81,7 @@ pub trait Host: Link {
     fn upstream(&self) -> Option<&Upstream>;
 
     /// The term of the entry `after` and the committed entries that follow it on disk: as many as fit into
-    /// `bytes`, and at least one if there is one. None if the log begins later.
+    /// `bytes`, and at least one if there is one. None if the log no longer reaches back to `after`.
     fn read_log(
         &self,
         after: u64,
@@ -94,7 +95,7 @@ pub trait Host: Link {
     fn serve_as_member(&self, call: Call) -> impl Future<Output = Result<Response, Refusal>>;
 }
 
-/// A replica. [`crate::run`] calls these methods, so they never run in parallel.
+/// A replica. Only the future [`crate::run`] calls these methods, so they never run in parallel.
 pub trait ReplicaHost: Host {
     /// Makes entries durable, and then queues them to be applied. Each applied entry must reach
     /// [`Feed::push`].
@@ -117,7 +118,8 @@ pub trait ReplicaHost: Host {
     /// The peer URLs of the members, as they are applied here.
     fn member_urls(&self) -> Vec<String>;
 
-    /// Shows clients the term and its leader, which is 0 while the replica is not current.
+    /// Sets the term and the leader that this replica reports to clients. `leader` is 0 while the replica is
+    /// not current.
     fn publish(&self, term: u64, leader: u64);
 
     /// The name, the client URLs and the number of watchers of this replica.

@@ -2,8 +2,8 @@
 //!
 //! # Problem
 //!
-//! Each member of a Raft cluster costs the leader work, and a distant one delays elections. Readers and a
-//! standby need the data, and no vote.
+//! Each member of a Raft cluster costs the leader work, and a distant one delays elections. A process that
+//! only serves reads, or stands by to replace the cluster, needs the data but no vote.
 //!
 //! # Idea
 //!
@@ -17,10 +17,10 @@
 //!          ◀── ReadIndex, Propose ─┘ relays ◀── ReadIndex, Propose ─┘
 //! ```
 //!
-//! A write is an encoded log entry with its user's name, as a follower forwards it. The replica responds when
-//! that entry comes back through the feed. A linearizable read gets a read index from a member, and waits
-//! until it is applied here. The replica makes one such read every second: it is *current* while the last
-//! successful one began within `--replica-max-lag`.
+//! A write is an encoded log entry with its user's name, as a Raft follower would forward it. The replica
+//! responds to the client when that entry comes back through the feed. A linearizable read gets a read index
+//! from a member, and waits until the replica has applied that index. The replica makes one such read every
+//! second: it is *current* while the last successful one began within `--replica-max-lag`.
 //!
 //! A replica can be *promoted* to the first member of a new cluster. In a planned promotion, the old cluster
 //! is first *fenced*, so that it refuses writes, and then *hands over* to the replica. A *failover* is a
@@ -36,8 +36,8 @@
 //! | the request has | the source refuses |
 //! |---|---|
 //! | the cluster ID and the incarnation ([`apply::Lineage`]) | another cluster, or a restored, forced or promoted one |
-//! | the index, term and checksum of the replica's last entry | if it has not reached that entry, or has another one there |
-//! | the replica's ID | if that replica is among its own sources |
+//! | the index, term and checksum of the replica's last entry | if the source has not reached that index, or has another entry there |
+//! | the replica's ID | if the source itself copies from that replica, which would form a cycle |
 //!
 //! The crate has no clock, files or sockets. They come from a [`Host`], which is `server` or `sim`.
 //!

@@ -21,6 +21,7 @@ use crate::wire::{Position, Reason, Refusal, Response, Source, Turn};
 /// request, and gets it back with the result. The requests make progress only in [`Series::next`] and
 /// [`Series::drive`].
 pub(crate) struct Series<'a, L, T, F> {
+    /// The part of the host that provides the clock and random numbers here.
     link: &'a L,
     /// Decides how many requests may be in flight, their size and their pace.
     window: Window,
@@ -57,8 +58,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         }
     }
 
-    /// Addresses later requests to the process `source`, and lets them overlap. With None, any process may
-    /// respond, and one request is sent at a time.
+    /// Allows only the process `source` to serve later requests, since a load balancer can lead to several,
+    /// and lets the requests overlap. With None, any process may respond, and one request is sent at a time.
     pub(crate) fn address(&mut self, source: Option<&Source>) {
         self.turn.source = source.map_or(0, |source| source.id);
         self.window.allow_overlap(self.turn.source != 0);
@@ -69,7 +70,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         Turn { waits: !self.is_empty(), bytes: self.window.bytes() as u64, ..self.turn }
     }
 
-    /// Passes the figures of the response that was just returned to the window.
+    /// Reports the latest response to the window: its duration, its size, and what it shows about the data
+    /// that the source has left (`backlog`).
     pub(crate) fn measure(&mut self, took: Duration, size: usize, backlog: Backlog) {
         self.window.receive(took, size, backlog, self.flights.len());
     }
@@ -93,7 +95,8 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         let link = self.link;
         let most = self.window.connections();
         let mut active = self.active.subscribe();
-        // `gap` is the pause after the last request, or None if no further request may be open.
+        // `gap` returns the pause between the last request and the next, or None if a result must be consumed
+        // first.
         let due = self.window.gap(self.flights.len()).filter(|_| is_wanted).map(|gap| self.last_sent + gap);
         async move {
             if due.is_none() || active.wait_for(|active| *active < most).await.is_err() {
@@ -183,6 +186,7 @@ impl Turns {
             let last = served.wait_for(|last| last.as_ref().is_some_and(|(number, _)| *number >= previous));
             last.await.ok()?.clone()
         };
+        // `LONGEST_LIMIT` is the longest time that a replica waits for a silent source.
         match clock::timeout(link, LONGEST_LIMIT, reached).await.flatten() {
             Some((number, outcome)) if number == previous => outcome,
             _ => Err(Refusal::new(
@@ -201,7 +205,8 @@ impl Turns {
         });
     }
 
-    /// The progress of the series of `turn`. A new series is added, and long unused ones are dropped then.
+    /// The progress of the series of `turn`. If the series is new, it is added, and series that have long
+    /// been unused are dropped.
     fn find(&self, turn: Turn, now: Duration) -> watch::Sender<Served> {
         let mut all = self.0.lock();
         if !all.contains_key(&turn.series) {

@@ -12,12 +12,12 @@ use crate::wire::{Call, NextPiece, Position, Reason, Refusal, Reports, Request, 
 
 /// How long a request for entries is held if there are none.
 pub(crate) const HOLD: Duration = Duration::from_millis(500);
-/// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be
-/// applied.
+/// The most entries in one response; `MAX_BYTES` limits their size. The number stays well below 5,000,
+/// because a replica refuses writes while that many entries wait to be applied.
 pub(crate) const MAX_ENTRIES: usize = 2_000;
 const MAX_BYTES: usize = 1 << 20;
-/// The most relays of a request. A request can circle through a loop of replicas before they have noticed the
-/// loop.
+/// The most times that replicas may relay one request. A request can circle through a loop of replicas before
+/// they have noticed the loop.
 const MAX_HOPS: u32 = 64;
 
 /// The advice for a replica whose data differ from those of its source.
@@ -30,8 +30,9 @@ pub async fn respond(host: &impl Host, request: Request) -> Response {
     let turn = request.turn;
     let mut cursor = Cursor { position: request.position, ..Cursor::default() };
     let served = serve(host, request, &mut cursor).await;
-    // The outcome is recorded for the next request of the series. Requests without an addressed source do not
-    // overlap.
+    // The outcome is recorded for the next request of the series. `turn.source` is the ID of the source that
+    // must serve the request. It is 0 until a source has responded, and such requests are sent one at a time,
+    // so no later request waits for their outcome.
     if let Some(turn) = turn.filter(|turn| turn.source != 0) {
         host.feed().turns.end(turn, served.as_ref().map(|_| cursor).map_err(Refusal::clone), host.now());
     }
@@ -68,7 +69,8 @@ fn applied(host: &impl Host) -> u64 {
 
 /// Serves a request in its turn, and moves `cursor` to the end of the response.
 async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> Result<Response, Refusal> {
-    // A request without a call only asks what this source is, and for its other followers.
+    // A request without a `call` asks only for the description of this source, and for the URLs of its
+    // followers.
     let Some(call) = request.call.take() else {
         let is_ours = (request.cluster_id, request.incarnation) == (host.ids().0, host.lineage().incarnation);
         let followers = if is_ours { host.feed().follower_urls(host.now()) } else { Vec::new() };
@@ -81,7 +83,7 @@ async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> R
     } else if let Call::Snapshot(next) = &call {
         cursor.offset = next.offset;
     }
-    // This process may be unfit as a source at present.
+    // `obstacle` is the refusal for all replicas, if this process must not serve as a source at present.
     host.obstacle().map_or(Ok(()), Err)?;
     check(host, &request, &call)?;
     match (call, host.upstream()) {
@@ -175,8 +177,9 @@ async fn snapshot(
     cursor: &mut Cursor,
 ) -> Result<Response, Refusal> {
     if next.transfer == 0 {
-        // The log is kept from now on, because measuring a large state takes a while before its index is
-        // known.
+        // Transfer 0 begins a new snapshot. Its index is known only after its size has been measured, which
+        // takes a while for a large state. Until then, `note_position` keeps the log from the present index
+        // on.
         host.feed().note_position(request.replica, applied(host), host.now());
     }
     let piece = host.read_snapshot(NextPiece { offset: cursor.offset, ..next }).await?;
@@ -212,14 +215,16 @@ async fn feed(
     let bytes = requested_bytes.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
     feed.activate(host.now());
     feed.note_position(request.replica, request.position.index, host.now());
-    // A replica's first request has its report. It is not held, so that the replica can use this source at
-    // once.
+    // `waits` is true if the request was sent while the previous one was in flight. A request with status
+    // reports (`replicas`), such as a replica's first request, is normally not held, so that the replica can
+    // use this source at once. It is held only if it `waits`, or if this source is behind the replica.
     let is_held = waits || replicas.is_empty() || applied(host) < position.index;
     if is_held && applied(host) <= position.index {
         let awaited = (applied(host) + 1).max(position.index);
         clock::timeout(host, held_until.saturating_sub(host.now()), feed.wait_for(awaited)).await;
     }
-    // The position of a request that has waited comes from this source, and needs no check.
+    // A request that `waits` has its position from this source's previous response. So if there is nothing to
+    // send, the check of the position in `entries_after` is skipped.
     let entries = match waits && (bytes == 0 || applied(host) <= position.index) {
         true => Vec::new(),
         false => entries_after(host, request, position, bytes).await?,
@@ -249,7 +254,8 @@ async fn entries_after(
             return Err(Refusal::new(Reason::NeedsSnapshot, "has another position"));
         }
         // A member with a leader finds out by a read index whether it is merely behind, or its cluster lacks
-        // the replica's entry. It waits for about half an election timeout.
+        // the replica's entry. It waits for that read index for half an election timeout, and at least for
+        // `HOLD`.
         if host.upstream().is_none() && host.leadership().1 != 0 {
             let limit = HOLD.max(host.timeouts().0 / 2);
             let confirmed = clock::timeout(host, limit, host.serve_as_member(Call::ReadIndex(()))).await;
@@ -280,7 +286,7 @@ async fn entries_after(
     }
 }
 
-/// The entry `after` and those that follow it, from the disk.
+/// Reads from the disk the position of the entry with the index `after`, and the entries that follow it.
 async fn read_log(
     host: &impl Host,
     after: u64,

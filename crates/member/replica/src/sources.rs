@@ -1,9 +1,10 @@
 //! Which sources and other replicas a replica knows, and which source it prefers.
 //!
-//! A replica's sources are those in `--replica-of`. If one of them is a member, all other members come after
-//! them, so the replica outlasts the replacement of members. A replica of replicas learns no members, since
-//! the failure of its source would otherwise move its load to them. A source that was named as a member comes
-//! last while it is not one, so the replica moves with its cluster.
+//! A replica prefers the *named* sources, which are those in `--replica-of`. If one of them is a member, the
+//! replica also learns all other members as sources of a lower rank, so that it outlasts the replacement of
+//! members. A replica of replicas learns no members, since the failure of its source would otherwise move its
+//! load to the members. A named source that was a member, and is a replica now, ranks last. So if the cluster
+//! moves to other machines, the replica follows it.
 //!
 //! A replica also learns the other direct followers of its sources. A failover queries them, since the
 //! sources may be lost.
@@ -49,16 +50,17 @@ impl Upstream {
     fn learn(&self, host: &impl ReplicaHost) {
         let mut members = host.member_urls();
         let is_current = self.is_current(host.now());
-        let successor = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
+        let promoted_urls = host.lineage().fence.into_iter().flat_map(|fence| fence.peer_urls);
         let learned = &mut self.state.lock().learned;
-        // These URLs are recorded as members' from the member list, since a member that is down cannot report
-        // that itself.
+        // If the replica is current, each URL in the member list is recorded as a member's. The list is used
+        // because a member that is down cannot report its role itself.
         for url in members.iter().filter(|_| is_current) {
             learned.record_role(&self.named, url, true);
         }
-        members.extend(successor);
-        // A named URL that is not in the member list may still lead to a member, through a tunnel, and be the
-        // only way to the cluster. So it counts as a member's until the cluster has moved.
+        members.extend(promoted_urls);
+        // The members become sources if a named URL is in the member list or is a former member's. Any other
+        // named URL may lead to a member through a tunnel, and be the only way to the cluster, so it does not
+        // make the members sources.
         let follows_members = !learned.members.is_empty()
             || self.named.iter().any(|url| members.contains(url) || learned.is_former_member(url));
         if follows_members && !members.is_empty() {
@@ -72,13 +74,14 @@ impl Upstream {
         self.learn(host);
         if host.lineage().successor().is_some() {
             let url = find_successor(host, &self.urls(), |url, error| self.note_problem(url, error)).await;
+            // `wanted` holds the source that the replica follows next.
             self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, Url::clone(&url)) != url);
         }
     }
 }
 
-/// Waits until one of `urls` serves the incarnation to which this process's cluster has handed over. `failed`
-/// gets each failure.
+/// Waits until one of `urls` serves the *successor*, the promoted cluster to which this process's cluster has
+/// handed over. Returns that URL. `failed` is called for each attempt that fails.
 pub async fn find_successor(
     host: &impl Host,
     urls: &[std::sync::Arc<str>],
@@ -92,6 +95,7 @@ pub async fn find_successor(
         searches.push(Box::pin(async move {
             let began = host.now();
             loop {
+                // `SHORTEST_LIMIT` is the shortest timeout for a request to a source.
                 match host.send(url, Request::default(), 4 * SHORTEST_LIMIT).await {
                     Ok(Response { source, .. })
                         if source.cluster_id == cluster_id
@@ -138,7 +142,7 @@ pub(crate) async fn prefer(host: &impl ReplicaHost, upstream: &Upstream) {
         let mut state = upstream.state.lock();
         state.learned.other_replicas.retain(|source, _| urls.iter().any(|url| **url == **source));
         let mut better = None;
-        // True for the URLs before the one in use.
+        // The URLs are sorted best first, so this is true until the loop reaches the one in use.
         let mut ranks_higher = true;
         for (url, response) in urls.iter().zip(responses) {
             ranks_higher &= *url != used;

@@ -14,9 +14,10 @@ use crate::host::{Error, Host, ReplicaHost};
 use crate::source::describe;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
-/// The bounds of the time for which a source may be silent. The limit follows the duration of requests, and
-/// doubles if it was too short.
+/// The lowest value of `State::limit`, the timeout after which a source counts as silent. That timeout adapts
+/// to the measured duration of requests, and doubles if it was too short.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
+/// The highest value of `State::limit`.
 pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
@@ -45,7 +46,7 @@ pub enum Forwarded {
 
 /// The state of a replica's connection to its cluster.
 pub struct Upstream {
-    /// `--replica-of`.
+    /// The peer URLs of the sources that `--replica-of` names.
     pub(crate) named: Vec<String>,
     pub(crate) max_lag: Duration,
     /// For how long the replica had not been current when this process started.
@@ -53,7 +54,8 @@ pub struct Upstream {
     pub(crate) state: Mutex<State>,
     /// The source in use. It has confirmed the replica's last entry, or is sending a snapshot.
     pub(crate) attached: watch::Sender<Option<Url>>,
-    /// The source that the replica follows next, or already follows.
+    /// The source that the replica has chosen to follow. It becomes `attached` too once it serves the
+    /// replica.
     pub(crate) wanted: watch::Sender<Url>,
     /// The reads that wait for the next request for a read index.
     pub(crate) readers: Mutex<Vec<Reader>>,
@@ -79,13 +81,13 @@ pub(crate) struct State {
     pub(crate) current_at: Option<(Duration, Duration)>,
     /// The last failure of each source, until it serves the replica again.
     pub(crate) problems: BTreeMap<Url, String>,
-    /// The sources that have shown other entries. Their snapshots would replace the replica's history
-    /// unnoticed.
+    /// The sources whose entries were found to differ from the replica's. They are remembered because a
+    /// snapshot from one of them would replace the replica's history unnoticed.
     pub(crate) diverged: BTreeSet<Url>,
-    /// The refusal of a source that has continued with another history, until a source serves the replica
-    /// again.
+    /// The URL and the refusal text of a source that has continued with another history. It is cleared when a
+    /// source serves the replica again.
     pub(crate) disowned: Option<String>,
-    /// The present time for which a source may be silent.
+    /// The current timeout of a request for entries, after which the source counts as silent.
     pub(crate) limit: Duration,
 }
 
@@ -163,7 +165,8 @@ impl Upstream {
         (self.max_lag / 5).min(Duration::from_secs(1))
     }
 
-    /// How far the data is behind: the duration of the last read, or its age once the next one is overdue.
+    /// How far the replica's data is behind. This is the duration of the last successful linearizable read.
+    /// Once the next such read is overdue, it is the time since the last one began.
     pub fn lag(&self, now: Duration) -> Duration {
         let Some((at, took)) = self.state.lock().current_at else {
             return now.saturating_add(self.age_at_start);
@@ -312,8 +315,9 @@ impl Upstream {
         // `timeouts().1` is the time for which a client's request waits.
         let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
         let mut response = clock::race(host.send(url, request, limit), cancelled).await?;
-        // The source still belongs to the cluster that this replica's cluster has replaced. It cannot know
-        // that, so its own refusal would give wrong advice.
+        // `describe(host)` describes this replica, and `continues` is true if its history took over the
+        // source's incarnation in a planned promotion. The source then still belongs to the replaced cluster.
+        // It cannot know that, so its own refusal would give wrong advice.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
             return Err(Error::Refused(Refusal::new(
                 Reason::Unavailable,

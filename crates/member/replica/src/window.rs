@@ -8,27 +8,30 @@ use std::time::Duration;
 
 /// The most requests in flight.
 const MAX_WIDTH: u32 = 8;
-/// Responses are processed in order, so those that arrive early stay open. About this many times the width
-/// may be open, so that one slow connection does not stop the others.
+/// Responses are processed in order, so a request whose response arrives early stays *open*: sent, but not
+/// yet processed. The number of open requests may be about this many times the width, so that one slow
+/// connection does not stop the others.
 const AHEAD: usize = 3;
-/// The shortest time between two requests in flight. A near source gets one at a time, which costs it the
-/// least.
+/// The shortest time between the sending of two requests that overlap. The width is the number of such gaps
+/// in a round trip. So a near source gets one request at a time, which costs that source the least.
 const MIN_GAP: Duration = Duration::from_millis(5);
-/// The shortest time between two requests to a near source under load, so that it responds to few of them.
-const PACE: Duration = Duration::from_millis(3);
-/// If the source holds a request for longer than this, too many are open. TCP falls back to slow start on a
-/// connection that is idle for 200 ms.
+/// The shortest time between two requests to a near source under load. The pause lets entries accumulate, so
+/// that the source sends fewer and larger responses.
+const NEAR_SOURCE_GAP: Duration = Duration::from_millis(3);
+/// If the source holds a request for longer than this, too many requests are open. Long holds are avoided
+/// because TCP falls back to slow start on a connection that is idle for 200 ms.
 const SHORT_HOLD: Duration = Duration::from_millis(40);
-/// The bytes that the first request asks for, the fewest, and the most.
+/// The bytes that the first request asks for. The next two constants bound the bytes that any request asks
+/// for.
 const FIRST_BYTES: usize = 256 << 10;
 const MIN_BYTES: usize = 32 << 10;
 const MAX_BYTES: usize = 1 << 20;
-/// Later requests ask for as many bytes as arrive in this time, so that a slow link has room for reads and
-/// renewals.
+/// Later requests ask for as many bytes as arrive in this time, so that a slow link also has room for
+/// clients' reads and lease renewals.
 const PIECE_TIME: Duration = Duration::from_secs(2);
-/// The bytes that a link must carry in [`PIECE_TIME`] for each connection. If more connections share it, TCP
-/// leaves some of them silent for many seconds, as if their source was lost.
-const SHARE: usize = 128 << 10;
+/// The bytes that a link must carry in [`PIECE_TIME`] for each connection. If more connections than that
+/// share the link, TCP leaves some of them silent for many seconds, as if their source was lost.
+const BYTES_PER_CONNECTION: usize = 128 << 10;
 
 /// What a response shows about the data that its source has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +58,11 @@ pub(crate) struct Window {
     /// The bytes that would arrive in [`PIECE_TIME`] at the measured rate.
     bytes: usize,
     backlog: Backlog,
-    /// Whether the source has much more data. After a short response, the remaining data has only just
-    /// arrived at the source.
+    /// Whether the source has much more data. A small response with [`Backlog::Remains`] does not set this,
+    /// because the remaining data has then only just arrived at the source.
     is_far_behind: bool,
     /// The number of open requests that the source has work for.
-    wanted: usize,
+    useful_requests: usize,
 }
 
 impl Window {
@@ -72,7 +75,7 @@ impl Window {
             bytes: FIRST_BYTES,
             backlog: Backlog::Unknown,
             is_far_behind: false,
-            wanted: 1,
+            useful_requests: 1,
         }
     }
 
@@ -84,7 +87,7 @@ impl Window {
     /// Records a response with `size` bytes of data. `open` is the number of requests that are still open.
     pub(crate) fn receive(&mut self, took: Duration, size: usize, backlog: Backlog, open: usize) {
         // The fastest request estimates the round trip. A route can become longer, so slower requests raise
-        // the estimate a little, as far as that allows more overlap.
+        // the estimate a little, but only up to the round trip at which the width reaches `MAX_WIDTH`.
         let raise = |before: Duration| (before + MIN_GAP / 3).min(MAX_WIDTH * MIN_GAP).max(before).min(took);
         let round_trip = *self.round_trip.insert(self.round_trip.map_or(took, raise));
         if size > 0 {
@@ -93,16 +96,17 @@ impl Window {
             // A quick response may have been too short to show the link's capacity, so it never lowers the
             // number of connections.
             let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
-            // One connection more than the measured rate fills, since on a long or lossy link each connection
-            // is slow by itself.
-            self.link_connections = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
+            // The link gets one more connection than the measured rate has room for. On a long or lossy link
+            // each connection is slow by itself, so the measured rate can be below the link's capacity.
+            self.link_connections =
+                (self.bytes.saturating_mul(used).div_ceil(BYTES_PER_CONNECTION) + 1).max(least);
         } else if backlog == Backlog::Unknown {
             // Reads and writes are small, so the bandwidth does not limit their number.
             self.link_connections = usize::MAX;
         }
         self.backlog = backlog;
         self.is_far_behind = backlog == Backlog::Remains && !(1..FIRST_BYTES / 2).contains(&size);
-        self.wanted = match backlog {
+        self.useful_requests = match backlog {
             Backlog::Unknown | Backlog::Remains => usize::MAX,
             // `open + 1` requests were open before this response. A prompt response with entries raises that
             // number by one. An empty or a late one lowers it by one.
@@ -129,13 +133,15 @@ impl Window {
     /// The time between the last request and the next one. `None` if one of the `open` ones must be processed
     /// first.
     pub(crate) fn gap(&self, open: usize) -> Option<Duration> {
-        (open < self.wanted.min(self.most_open())).then(|| match (open, self.backlog) {
-            // A single entry is probably that of a client who waits for it.
+        (open < self.useful_requests.min(self.most_open())).then(|| match (open, self.backlog) {
+            // After a response with a single entry, a client is probably waiting for each entry, so the next
+            // request is not delayed.
             (0, Backlog::Unknown | Backlog::Sent(1)) => Duration::ZERO,
             (0, _) if self.width() > 1 || self.is_far_behind => Duration::ZERO,
-            (0, _) => PACE,
+            (0, _) => NEAR_SOURCE_GAP,
             _ if self.is_far_behind => MIN_GAP,
-            // Requests are spread over the round trip, or a burst would use up all of them.
+            // Requests are spread over the round trip. Otherwise one burst of entries would use up all
+            // requests that may be open.
             _ => self.round_trip.unwrap_or_default() / self.width(),
         })
     }

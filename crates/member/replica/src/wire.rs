@@ -18,10 +18,11 @@ pub const PATH: &str = api::access::Route::Feed.path();
 
 const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
-/// Shorter messages are not compressed.
+/// Messages below this number of bytes are not compressed.
 const SHORT: usize = 1 << 10;
-/// The size of the sample that is deflated before a long message. Deflating encrypted or compressed values
-/// gains nothing, and is slower than a link.
+/// The size in bytes of a sample from the middle of a long message. The message is compressed only if the
+/// sample shrinks, since deflating encrypted or compressed values gains nothing, and is slower than sending
+/// them.
 const SAMPLE: usize = 32 << 10;
 /// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes`
 /// admits.
@@ -77,7 +78,8 @@ pub struct Request {
     /// means that the receiver must not pass the request on.
     #[prost(uint32, tag = "5")]
     pub hops: u32,
-    /// Without a call: the name of the replica, which is about to be promoted without a fence.
+    /// Announces that a replica is about to be promoted without a fence, and has that replica's name. Set
+    /// only in a request without a `call`.
     #[prost(string, optional, tag = "6")]
     pub promoted: Option<String>,
     /// With a request for a snapshot: the report of the replica.
@@ -100,12 +102,12 @@ pub struct Turn {
     /// The number of requests before this one.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// Whether the previous request was still in flight. This one then continues it, whatever its own
-    /// position or offset is.
+    /// Whether the previous request was still in flight when this one was sent. If so, the source continues
+    /// where its response to the previous request ends, and ignores this request's position or offset.
     #[prost(bool, tag = "3")]
     pub waits: bool,
-    /// The ID of the only process that may serve the request, since a load balancer can lead to several. 0
-    /// before any has responded.
+    /// The ID of the only source that may serve the request, since a load balancer can send the requests of a
+    /// series to different sources. 0 until a source has responded.
     #[prost(fixed64, tag = "4")]
     pub source: u64,
     /// The bytes of entries that the replica wants.
@@ -133,8 +135,8 @@ impl Position {
         Position { index: entry.index.0, term: entry.term.0, checksum: Some(crc32c::crc32c(&entry.data)) }
     }
 
-    /// Whether two positions can be the same entry. Terms alone repeat in a cluster that was rolled back to
-    /// an older disk.
+    /// Whether two positions can be the same entry. The checksums are compared too, because a cluster that
+    /// was rolled back to older disks can write another entry with the same index and term.
     pub(crate) fn matches(self, other: Position) -> bool {
         let checksums = self.checksum.zip(other.checksum);
         (self.index, self.term) == (other.index, other.term)
@@ -189,11 +191,11 @@ pub struct Hash {
     /// The version of the computation of `states`: [`apply::STATE_FORMAT`].
     #[prost(uint32, tag = "4")]
     pub state_format: u32,
-    /// The checksums of users, roles, leases and members, by index.
+    /// The checksums of users, roles, leases and members, by the Raft index at which they were computed.
     #[prost(btree_map = "uint64, fixed64", tag = "5")]
     pub states: BTreeMap<u64, u64>,
-    /// Whether the source knows that equal histories cannot give another hash, as they can for an empty,
-    /// compacted store.
+    /// True if the source knows that every store with the same history has this hash. That does not hold for
+    /// an empty, compacted store, where equal histories can have different hashes.
     #[prost(bool, tag = "6")]
     pub is_unambiguous: bool,
 }
@@ -275,10 +277,10 @@ pub struct Response {
     /// The positions, in the request, of the commands that were too large to be proposed.
     #[prost(uint32, repeated, tag = "6")]
     pub too_large: Vec<u32>,
-    /// The new time of each lease, as the leader reports it to members.
+    /// The new TTL of each renewed lease, as the leader reports it to members.
     #[prost(int64, repeated, tag = "7")]
     pub ttls: Vec<i64>,
-    /// The remaining time; none if there is no such lease.
+    /// The response to [`Call::TimeToLive`]; none if there is no such lease.
     #[prost(message, optional, tag = "8")]
     pub time_to_live: Option<LeaseTimeToLiveResponse>,
     /// The IDs of the members.
@@ -361,7 +363,7 @@ pub struct Piece {
     /// The bytes at the requested offset.
     #[prost(bytes = "bytes", tag = "5")]
     pub bytes: Bytes,
-    /// The least that the state occupies without compression.
+    /// A lower bound of the bytes that the snapshot's state occupies without compression.
     #[prost(uint64, tag = "6")]
     pub live_bytes: u64,
 }
@@ -375,8 +377,9 @@ pub struct Refusal {
     /// The explanation for operators. It continues a sentence that begins with the URL of the source.
     #[prost(string, tag = "2")]
     pub text: String,
-    /// For a replica of the cluster that the source's promotion has replaced: the [`apply::Succession`] as
-    /// JSON, which can replace a snapshot.
+    /// Set if the requesting replica still has the data of the cluster from before the source's promotion.
+    /// This is the [`apply::Succession`] as JSON: a description of the promotion, which the replica can apply
+    /// instead of fetching a snapshot.
     #[prost(bytes = "bytes", tag = "3")]
     pub succession: Bytes,
 }

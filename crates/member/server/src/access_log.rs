@@ -99,10 +99,11 @@ pub const EXPIRED: &str = "lease-expired";
 const EXPIRED_KEYS_PER_ENTRY: usize = 10_000;
 
 impl AccessLog {
-    /// Logs the keys that an applied entry has deleted, if the entry revokes an expired lease. `data` is the
-    /// entry's payload.
+    /// Logs the keys that an applied Raft entry has deleted, if that Raft entry revokes an expired lease.
+    /// `data` is the Raft entry's payload.
     pub(crate) fn expired(&self, data: &[u8], applied: &Applied, took: Duration) {
-        // A client's revocation has a request ID, and the RPC that waits for it logs it.
+        // An expiry has the request ID 0. A revocation with another ID comes from a client, and is logged by
+        // that client's RPC.
         if applied.op != Op::LeaseRevoke || applied.id != 0 {
             return;
         }
@@ -116,7 +117,7 @@ impl AccessLog {
             deleted: 1,
             ..KeyOperation::on(OperationKind::Delete, event.key.clone())
         });
-        // A lease may have millions of keys, so they are split over several entries.
+        // A lease may have millions of keys, so they are split over several entries of the access log.
         for _ in 0..events.len().div_ceil(EXPIRED_KEYS_PER_ENTRY) {
             (self.write)(&AccessEntry {
                 method: EXPIRED,

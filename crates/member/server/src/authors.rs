@@ -1,8 +1,8 @@
 //! Which client wrote which revision, for `cairn log`.
 //!
 //! The Raft log does not contain client addresses. So each member remembers the authors of the writes that it
-//! served, and queries its peers for the others (`calls::authors`). The memory is bounded, and lost at a
-//! restart; the access log is the durable record.
+//! served, and queries its peers for the authors of all other writes (`calls::authors`). The memory is
+//! bounded, and lost at a restart; the access log is the durable record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -21,7 +21,8 @@ const MAX_RECORDS: usize = 100_000;
 /// The bytes of a user name or user agent that are remembered.
 const NAME_BYTES: usize = 64;
 
-/// The slots of the cache through which the writes of one client share an allocation.
+/// The number of slots in the cache of recent clients. The cache lets the writes of one client share one
+/// [`Client`] allocation.
 const CACHE_SLOTS: usize = 1_024;
 
 /// The client of a request.
@@ -75,9 +76,10 @@ impl Authors {
         self.revoked(revision, 0, writer);
     }
 
-    /// Records that `writer` revoked a lease, and got `revision` in the response. If the lease had no keys,
-    /// another client has created that revision. So `writer` counts as the author only if `lease_ends` shows
-    /// that this lease has created the revision. A `lease` of 0 records an ordinary write.
+    /// Records that `writer` revoked a lease, and got `revision` in the response. Revoking a lease without
+    /// keys creates no revision, so `revision` may come from an earlier write. A later lookup therefore
+    /// counts `writer` as the author only if `lease_ends` shows that the end of this lease created the
+    /// revision. A `lease` of 0 records an ordinary write.
     pub fn revoked(&self, revision: i64, lease: i64, writer: Writer<'_>) {
         let kept_length = |name: &[u8]| name.len().min(NAME_BYTES);
         let user = writer.user.as_bytes();

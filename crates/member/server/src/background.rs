@@ -22,7 +22,7 @@ static STORE_JOBS: Semaphore = Semaphore::const_new(8);
 static REPORTS: Semaphore = Semaphore::const_new(8);
 
 /// Frees the space of removed files in steps, on a thread of its own. A disk needs half a second to free a
-/// gibibyte, during which the caller could neither acknowledge entries nor send heartbeats.
+/// gibibyte, and a caller that did so itself could meanwhile neither acknowledge entries nor send heartbeats.
 pub(crate) fn free(pace: Pace, files: Vec<Box<dyn DiskFile>>) {
     if files.is_empty() {
         return;
@@ -34,7 +34,8 @@ pub(crate) fn free(pace: Pace, files: Vec<Box<dyn DiskFile>>) {
             let _ = pace::free_space(&file);
         }
     };
-    // Without a thread the files are freed here, as the closure is dropped.
+    // If the thread cannot be started, the closure is dropped here, which closes the files and frees their
+    // space at once.
     if let Err(error) = spawn::thread("sweeper", sweep) {
         tracing::warn!(
             %error,

@@ -184,8 +184,8 @@ pub struct Opened {
     pub stored: StoredMember,
     /// What the data directory records besides the database and the WAL.
     pub state: MemberState,
-    /// The IDs of data directories that the member presents to its peers, which detect an emptied disk by
-    /// them.
+    /// The IDs of data directories that the member presents to its peers. The peers use these IDs to detect
+    /// an emptied disk.
     pub directory_ids: DirectoryIds,
     /// True at the first start of a member.
     pub is_new: bool,
@@ -235,8 +235,9 @@ pub fn open(config: &Config) -> Result<Opened, StartError> {
     // Records whether this start has `--force-new-cluster`, so that the next start can detect a leftover
     // flag.
     forgotten_force::record(config);
-    // No leader has written to such a log: it is the first log of an initial member, or comes from a restore.
-    // Such a log starts in term 1, and has no further entries.
+    // A data directory is *unused* if no leader has written to its log. That holds for a new log, and for one
+    // that starts in term 1 and has no entries, as after a restore or when an initial member was created. A
+    // forced start uses even such a log.
     let has_first_state = stored.log_start.1 == Term(1) && stored.log.entries.is_empty();
     let is_unused = is_new || has_first_state && !config.duties.force_new_cluster;
     let state = dir.state()?;
@@ -261,7 +262,7 @@ fn open_stored(
     let dir = config.dir();
     let state = dir.state()?;
     // What is at `member/snap/db`, the path of etcd's database, before the database is opened.
-    let holder = dir.db_hard_link()?;
+    let at_etcd_path = dir.db_hard_link()?;
     let backend = closing.0.insert(open_backend(config, is_new)?);
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
@@ -269,7 +270,8 @@ fn open_stored(
         controllers::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
     }
     let stored = stored.map_err(|error| error.into_start_error(config))?;
-    db_hard_link::keep(config, &state, holder);
+    // Creates or repairs the hard link at etcd's path, if the member needs one.
+    db_hard_link::keep(config, &state, at_etcd_path);
     Ok((stored, files.remotes))
 }
 
@@ -347,6 +349,7 @@ pub(crate) fn replay(
 pub(crate) fn prepare_join(config: &Config) -> Result<FirstLog, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let first = files.prepare_first_start().map_err(|error| error.into_start_error(config))?;
+    // Creates the directory IDs, as for a log to which no leader has written.
     first_state::directory_ids(config, &files.dir.state()?, true);
     Ok(first)
 }

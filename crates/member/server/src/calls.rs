@@ -41,7 +41,7 @@ pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
                     let Some((request, response_sender)) = request else { return };
                     let member = Arc::clone(&member);
                     tokio::spawn(async move {
-                        // The sender may have disconnected.
+                        // Sending fails if the peer has disconnected meanwhile.
                         let _ = response_sender.send(respond(&member, request).await);
                     });
                 }
@@ -72,7 +72,8 @@ async fn respond(member: &Arc<Member>, request: Request<Bytes>) -> Response<Byte
         Route::Report => reports::respond(member, &request).await,
         Route::Authors if method != Method::POST => not_allowed(&Method::POST),
         Route::Authors => authors::respond(member, request.body()),
-        // A replica serves no other route. If it was a member, its response names the current members' URLs.
+        // A replica refuses all remaining routes. If it was a member once, its refusal names the peer URLs of
+        // the cluster that has replaced its own.
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             controllers::calls::members::of_replica(

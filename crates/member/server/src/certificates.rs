@@ -1,5 +1,5 @@
 //! Reloads the member's certificates, and reports on them. The reports describe the certificates that
-//! handshakes use. After a failed reload, these differ from the files.
+//! handshakes use. After a failed reload, the certificates in use differ from those in the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,8 @@ pub async fn unread_revocation_list(member: &Member) -> Option<String> {
     None
 }
 
-/// A warning, with its remedy, for each private key in use that its own signatures can reveal.
+/// A warning, with its remedy, for each private key in use that an attacker could recover from the signatures
+/// that the key makes.
 pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
     let of_tokens = match &config.auth_token {
         AuthToken::Jwt(jwt) => jwt.weakness().map(|why| format!("the key of --auth-token: {why}")),

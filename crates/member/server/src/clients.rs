@@ -22,13 +22,13 @@ use crate::WatchStream;
 use crate::member::Member;
 use crate::shard::SharedShard;
 
-/// The bytes of a user name or user agent that are kept.
+/// A user name or user agent is cut to this many bytes.
 const NAME_BYTES: usize = 128;
 
-/// The bytes of a watched key that are shown.
+/// A watched key is cut to this many bytes for display.
 const KEY_BYTES: usize = 256;
 
-/// The watchers that are visited while a shard is locked once.
+/// The most watchers that are visited before a shard's lock is released again.
 const WATCHERS_PER_STEP: usize = 1_024;
 
 /// For how long a client is shown as not reading its responses, after [`OpenConnection::record_unread`]. That
@@ -131,7 +131,8 @@ impl OpenConnection {
         let cut = |name: &[u8]| String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES)]).into();
         let mut state = self.state.lock();
         state.user_agent = cut(user_agent);
-        // Some requests of a client that has logged in need no user.
+        // An empty user does not replace a known one, because some requests of a logged-in client carry no
+        // user.
         if !user.is_empty() {
             state.user = cut(user.as_bytes());
         }

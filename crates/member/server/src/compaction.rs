@@ -52,15 +52,16 @@ pub(crate) fn run(member: &Member, stop: &AtomicBool) -> Result<(), Failure> {
     let pause = member.config().compaction_sleep;
     while !stop.load(Ordering::Acquire) {
         match compactor.step(member)? {
-            // The next step needs a pause only while this thread gives way to clients.
+            // `AfterThrottle` asks for a pause only while this thread gives way to clients. `AfterSleep`
+            // always asks for one.
             NextStep::AfterThrottle if !backend::pace::is_giving_way() => {}
             NextStep::AfterThrottle | NextStep::AfterSleep => std::thread::sleep(pause),
             NextStep::OnRequest => {
                 member.compaction.wait_for_request();
-                // The compaction is flushed before its hash is computed, because a start does not hash a
-                // compaction that it finds in the database. So a hash that has crashed the process is not
-                // repeated.
-                // `is_due` is true if a compaction still has rows to remove.
+                // If a compaction still has rows to remove (`is_due`), the next step may hash the history for
+                // the corruption check. The compaction is flushed to the database first, because a restarted
+                // member does not hash a compaction that it finds there. So if the hashing crashes the
+                // process, the restart does not crash again.
                 if member.compaction.progress.is_due(member.store().compact_revision()) {
                     member.backend().flush_all().map_err(Failure::Backend)?;
                 }

@@ -89,8 +89,8 @@ pub struct Config {
     #[serde(skip)]
     #[default(Duration::from_secs(1))]
     pub bootstrap_timeout: Duration,
-    /// The time that a member waits for its cluster at the start, before it serves probes and Cairn's
-    /// commands.
+    /// How long a starting member waits to reach its cluster. After that time, it serves probes and Cairn's
+    /// commands even without the cluster.
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub ready_timeout: Duration,
@@ -221,7 +221,8 @@ pub struct Config {
     /// The simulated files and network. None outside the simulator.
     #[serde(skip)]
     pub simulation: Option<std::sync::Arc<dyn crate::Simulation>>,
-    /// The most threads that serve connections. Two start at once, and the others when the load needs them.
+    /// The maximum number of threads that serve connections. Up to two start with the member, and the others
+    /// when the load needs them.
     #[serde(skip)]
     #[default(1)]
     pub shards: usize,
@@ -273,8 +274,8 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// The settings of the key and the retention, which the cluster records so that a later leader without
-    /// these flags inherits them.
+    /// The settings of the encryption key and of the retention, which the cluster records so that a later
+    /// leader without these flags inherits them.
     pub fn flags(&self) -> apply::backups::Flags {
         let retention = self.plan.retention.map(|retention| retention.to_string());
         apply::backups::Flags { key: self.keys.flag(), retention }

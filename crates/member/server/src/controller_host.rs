@@ -203,6 +203,7 @@ impl MembershipHost for Member {
         engine::status(self)
     }
 
+    /// The best next leader among `candidates`, according to Raft.
     fn successor(&self, candidates: &[raft::NodeId]) -> Option<raft::NodeId> {
         engine::query_raft(self, |raft| raft.successor(candidates))?
     }
@@ -275,6 +276,7 @@ impl CorruptionHost for Member {
         self.identity.lock().origin_name()?.parse().ok()
     }
 
+    /// Whether the peer `id` may still have its data from before a restore.
     fn is_unconfirmed(&self, id: u64) -> bool {
         self.identity.lock().origin().unconfirmed.contains(&id)
     }
@@ -304,8 +306,8 @@ impl RepairHost for Member {
     }
 
     fn refuse_keys(&self, reason: Option<&str>) {
-        // Closes the gate because this member's data differ from the majority's, or opens it again without a
-        // reason.
+        // With `Some(reason)`, closes the gate because this member's data differ from the majority's. With
+        // `None`, clears that cause.
         self.gate().set(crate::GateCause::Differs, reason.map(str::to_owned));
     }
 
@@ -328,6 +330,8 @@ impl IdentityHost for Member {
         self.peers().status().iter().any(|peer| peer.id == id && peer.is_member)
     }
 
+    /// Closes the gate while a standby is known to have replaced this cluster in a failover, and clears that
+    /// cause otherwise.
     fn follow_failover(&self) {
         crate::replicas::gate_abandoned_keys(self);
     }
@@ -348,6 +352,7 @@ impl CompactionHost for Member {
         &self.compaction.progress
     }
 
+    /// Tells the time index that the member has applied all writes that it acknowledged before its restart.
     fn note_caught_up(&self) {
         self.time_index().catch_up(backup::unix_time());
     }

@@ -149,7 +149,8 @@ impl Controls {
         member.drive();
     }
 
-    /// Whether this member leads and measures the time of leases.
+    /// Whether this member is the *primary*: the leader, whose lessor (the table of leases) decides when
+    /// leases expire.
     pub fn is_primary(&self) -> bool {
         self.0.raft().is_leader() && self.0.lessor().lock().is_primary()
     }
@@ -191,13 +192,14 @@ impl Controls {
             }
         }
         engine::checkpoint_all_leases(&**member);
-        // This empty entry follows the checkpoints in the log, so they are applied when it is.
+        // A checkpoint writes a lease's remaining time to the log. This empty request follows the checkpoints
+        // there, so they are all applied once it returns.
         let _ = self.propose(LeaseCheckpointRequest::default()).await?;
         Ok(Some(expired.len()))
     }
 
-    /// The lease of a key, or 0 if the key has none. If the key does not exist, it is read as the name of a
-    /// lock or an election. The result is then the holder's lease, which is that of the oldest leased key
+    /// The lease of a key, or 0 if the key has none. If the key does not exist, `key` is taken as the name of
+    /// a lock or an election. The result is then the holder's lease, which is that of the oldest leased key
     /// below `key/`.
     pub fn lease_of(&self, key: &str) -> Option<i64> {
         let store = self.0.store();
@@ -217,8 +219,8 @@ impl Controls {
 
     /// Compacts the history up to a revision.
     pub async fn compact(self, revision: i64) -> Proposed {
-        // With kept history or tenants, a client's compaction only raises its floor. The empty name stands
-        // for clients without a user.
+        // With kept history or tenants, a client's compaction only raises that client's floor. The empty user
+        // name selects the floor of clients that are not logged in.
         match self.0.cluster().tenancy.raise_floor("", revision) {
             Some(raise) => self.propose(raise).await,
             None => self.propose(CompactionRequest { revision, physical: false }).await,

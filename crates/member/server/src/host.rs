@@ -68,8 +68,9 @@ impl Host for Member {
         self.config().duties.max_learners > 0
     }
 
-    /// Queries the members that may run etcd whether they have added `learner` at `entry`. etcd decides that
-    /// by its own flags, so the log alone does not show it.
+    /// Asks the members that may run etcd whether they added `learner` when they applied the log index
+    /// `entry`. etcd accepts or rejects a learner by its own `--max-learners`, so the log alone does not show
+    /// the outcome.
     fn query_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
         let response = wait(undecided_learners::query(self, learner, entry)).flatten();
         undecided_learners::decide(self, learner, response)
@@ -77,9 +78,9 @@ impl Host for Member {
 
     fn is_connected(&self, id: NodeId) -> bool {
         match self.replication.is_replica() {
-            // A replica has no connections to members. Any current member counts as connected, because even a
-            // former leader may still pass on a proposal that the replica has forwarded. After a handover,
-            // the old members are no longer listed.
+            // A replica has no Raft connections to members. Every member in the member list counts as
+            // connected, because even a former leader may still pass on a proposal that the replica has
+            // forwarded. After a handover, the old members leave that list, and so count as disconnected.
             true => self.cluster().members.contains_key(&id.0),
             false => self.active_since(id.0).is_some(),
         }
@@ -117,8 +118,8 @@ impl Host for Member {
         failpoints::hit("applyAfterOpenSnapshot");
         // The snapshot may contain rows of a compaction that the leader had not finished.
         self.compaction.request();
-        // The times of the revisions in the snapshot are unknown, so sampling pauses until this member has
-        // caught up.
+        // The times of the revisions in the snapshot are unknown, so the time index records no times until
+        // this member has caught up.
         self.time_index().fall_behind();
         self.time_index().applied(index.0, installed.revision);
         // The received file is no longer needed, and neither are earlier ones.
@@ -163,6 +164,8 @@ impl Host for Member {
     }
 
     fn applied(&self, event: &AppliedEntry<'_>) {
+        // `applied` has the entry's outcome. `before` is the cluster's earlier membership, if the entry is a
+        // configuration change.
         let AppliedEntry { entry, applied, took, before } = event;
         let metrics = self.metrics();
         self.time_index().applied(entry.index.0, self.store().current_revision());
@@ -174,7 +177,8 @@ impl Host for Member {
             }
         }
         self.authors.applied(&entry.data, applied);
-        // All members apply the same entry, so only the leader logs an expired lease.
+        // If the entry revokes an expired lease, `expired` writes the deleted keys to the access log. All
+        // members apply that entry, so only the leader logs it, to avoid duplicates.
         if let Some(log) = self.config().access_log.as_ref().filter(|_| self.raft().is_leader()) {
             log.expired(&entry.data, applied, *took);
         }
@@ -186,7 +190,8 @@ impl Host for Member {
             peer_events::follow(self, before, &self.cluster());
         }
         op_counters::applied(metrics, applied);
-        // Cairn's own commands, such as a change of the fence, have no operation in etcd's list.
+        // Cairn's own commands are not among etcd's operations, and so appear as `Op::Unknown`. They can
+        // change the lineage, for example by a handover, to which `follow_lineage` reacts.
         if applied.op == Op::Unknown {
             replicas::follow_lineage(self);
         }
@@ -217,7 +222,8 @@ impl Host for Member {
         metrics.wal_bytes.add(synced.bytes as i64);
         metrics.wal_write.observe(synced.writing.as_secs_f64());
         metrics.wal_fsync.observe(synced.syncing.as_secs_f64());
-        // Set only if this write had a snapshot record: the time that its encoding has needed.
+        // If this write had a snapshot record, `encoding_record` is the time for encoding it. `covered`
+        // records both times in etcd's metrics for snapshot files.
         if let Some(encoding) = synced.encoding_record {
             metrics.covered(encoding, synced.syncing);
         }

@@ -1,8 +1,8 @@
 //! The background jobs of a member: checks whether there is enough memory and disk space for a job, counts
 //! its runs, and records why it is skipped.
 //!
-//! [`crate::background`] has their threads, and `docs/reference/background.md` the bounds that operators plan
-//! with.
+//! [`crate::background`] has the threads of the jobs, and `docs/reference/background.md` the bounds that
+//! operators plan with.
 //!
 //! # Bounds
 //!
@@ -24,15 +24,16 @@
 //! | restore drill | a second index | 1.5 times the data | 8 MiB |
 //! | pruning | 1 MiB, and 1.5 KiB per kept increment | none | |
 //!
-//! An upload to a bucket sends two parts at a time, and needs 10 MiB more, or 1/4500 of a backup above 44
-//! GiB. Compressed backups add several MiB, and a compressed database 16 MiB while it trains a dictionary.
+//! An upload to a bucket sends two parts at a time. They need 10 MiB more memory, or 1/4500 of the backup's
+//! size if the backup exceeds 44 GiB. Compressed backups add several MiB, and a compressed database 16 MiB
+//! while it trains a dictionary.
 //!
 //! # After a crash
 //!
-//! A job may itself be the cause of a crash, so most are not repeated at once. A full backup, a drill,
-//! pruning and an automatic defragmentation wait for ten minutes, the hash of a compaction for the next
-//! compaction, and a scrub for `--scrub-interval`. A flush, a compaction and a snapshot for a member are
-//! repeated at once, since the cluster cannot do without them.
+//! A job may itself be the cause of a crash, so most jobs are not repeated at once after the restart. A full
+//! backup, a drill, pruning and an automatic defragmentation wait for ten minutes, the hash of a compaction
+//! for the next compaction, and a scrub for `--scrub-interval`. A flush, a compaction and a snapshot for a
+//! member are repeated at once, since the cluster cannot do without them.
 
 use std::time::Duration;
 
@@ -45,7 +46,8 @@ use crate::member::Member;
 /// stops the member.
 pub(crate) const DISK_RESERVE: u64 = 128 << 20;
 
-/// The delay before a job that has failed is repeated, while the disk seems too small for it.
+/// While the disk seems too small for a job, the least time between an attempt that did not complete and the
+/// next attempt.
 const SHORT_DISK_BACKOFF: Duration = Duration::from_secs(6 * 3_600);
 
 /// A kind of background work.
@@ -111,7 +113,8 @@ impl Jobs {
         self.0.lock()[job as usize].skipped = None;
     }
 
-    /// Whether a job may begin although the disk seems too small. Counts that as an attempt.
+    /// Whether a job may begin although the disk seems too small. If so, records `now` as the job's last
+    /// attempt.
     fn may_try(&self, job: Job, now: Duration) -> bool {
         let last_attempt = &mut self.0.lock()[job as usize].last_attempt;
         let is_allowed = last_attempt.is_none_or(|last_attempt| now >= last_attempt + SHORT_DISK_BACKOFF);

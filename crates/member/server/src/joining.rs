@@ -18,7 +18,7 @@ use crate::bootstrap::first_start::{MemberIdError, initial_members};
 use crate::config::ClusterState;
 use crate::controller_host::PeerClient;
 
-/// How often a waiting machine checks whether it sees backups.
+/// The interval at which an applicant checks whether the backup location has backups.
 const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a machine without data finds its cluster.
@@ -35,7 +35,7 @@ pub struct JoinConfig {
     pub initial_member_count: usize,
     /// `--initial-cluster-token`.
     pub token: String,
-    /// The backups, with `--restore-if-empty`.
+    /// The location of the backups, if `--restore-if-empty` is set.
     pub restores_from: Option<backup::Store>,
     /// The URLs at which other members reach this one, if it is not among the `addresses`.
     pub peer_urls: Vec<String>,
@@ -58,7 +58,8 @@ pub struct InitialCluster {
 pub enum Joined {
     /// The machine is a member of this cluster.
     Cluster(InitialCluster),
-    /// The cluster has moved from these machines to the members at these peer URLs.
+    /// The cluster no longer runs on the machines of `--join`. The field has the peer URLs of its present
+    /// members.
     Moved(Vec<String>),
 }
 
@@ -143,8 +144,9 @@ async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>
     }
 }
 
-/// Converts a member list to the form of `--initial-cluster`. The other members get their IDs appended to
-/// their names, because a member that has never started has no name.
+/// Converts a member list to the form of `--initial-cluster`. The member with `peer_urls` is this one, and
+/// gets the name `own`. The other members get their IDs appended to their names, which keeps the names
+/// distinct: a member that has never started has an empty name.
 pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTreeMap<String, Vec<String>> {
     let name = |member: &Other| match member.peer_urls == peer_urls {
         true => own.to_owned(),

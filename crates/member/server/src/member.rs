@@ -44,13 +44,14 @@ pub struct Member {
     pub(crate) started: Instant,
     engine: Engine,
     pub(crate) snapshots: Snapshots,
-    /// The authors of the writes that this member served.
+    /// Who made each of the writes that this member served.
     pub authors: crate::Authors,
     /// The time index: which revision was current at which time.
     time_index: TimeIndex,
     /// The file in which the time index is saved for the next start.
     pub(crate) time_index_file: Mutex<Option<TimeIndexFile>>,
-    /// The cluster's origin and the directory IDs, by which peers detect an emptied disk or a second cluster.
+    /// The cluster's origin and the random IDs of the members' data directories, by which peers detect an
+    /// emptied disk or a second cluster.
     pub(crate) identity: SharedIdentity,
     /// The state of the scheduled backups. Only the leader writes them.
     pub scheduled_backups: ScheduledBackups,
@@ -279,7 +280,7 @@ impl Member {
         assert!(first, "a member has one thread for its peers");
     }
 
-    /// Since when another member is connected.
+    /// The time since which the member `id` has been connected.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         self.peers().active_since(id)
     }
@@ -289,7 +290,8 @@ impl Member {
         engine::status(self)
     }
 
-    /// The time that the write-ahead log has waited for its disk, if that is longer than an election timeout.
+    /// How long the write-ahead log has been waiting for its disk, if that wait is longer than an election
+    /// timeout.
     pub fn disk_silence(&self) -> Option<Duration> {
         controllers::leadership::stall(self).wal_hangs.then(|| self.leadership.wal_wait.waits(self.now()))
     }
@@ -329,6 +331,8 @@ impl Member {
     ///
     /// A learner that expects its automatic promotion also waits for that. As a learner it would refuse
     /// watches, and clients do not retry after that refusal.
+    ///
+    /// If a root password is configured, this then enables authentication.
     pub async fn ready(&self) {
         self.can_serve().await;
         if let Some(password) = &self.config.root_password {
@@ -347,8 +351,8 @@ impl Member {
         };
         let mut wait = limit;
         while tokio::time::timeout(wait, self.published()).await.is_err() {
-            // The timeout does not apply to such a learner, or to a member that may belong to a second
-            // cluster.
+            // The wait goes on after the timeout if this member expects its promotion, or may belong to a
+            // second cluster.
             if !expects_vote() && self.identity.conflict().is_none() {
                 let serves = match self.replication.is_replica() {
                     true => "the data that this replica has",
@@ -358,18 +362,18 @@ impl Member {
             }
             wait = self.config.duties.heartbeat;
         }
-        let votes = async {
+        let promotion = async {
             while expects_vote() {
                 tokio::time::sleep(self.config.duties.heartbeat).await;
             }
         };
         // The wait is bounded, because a leader with other flags may never promote this learner.
-        let _ = tokio::time::timeout(2 * limit, votes).await;
+        let _ = tokio::time::timeout(2 * limit, promotion).await;
     }
 
     /// Waits until the member has reached its cluster once since its start. Until then its data can be of any
-    /// age, and clients are better served by the other members. A replica serves its data during an outage
-    /// too.
+    /// age, and clients are better served by the other members. A replica does not wait, because it serves
+    /// its data even while the cluster is unreachable.
     pub async fn takes_clients(&self) {
         if !self.replication.is_replica() {
             self.published().await;

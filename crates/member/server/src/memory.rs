@@ -14,11 +14,13 @@ use crate::config::Config;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time between two measurements of the process's memory while much is reserved or requests wait.
-/// `SHORT_INTERVAL` applies while memory is short but the budget is idle.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
-const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// With this much headroom, measurements are ten times as far apart.
+/// The time between two measurements while memory is scarce but the budget is idle.
+const LOW_MEMORY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// If the process can grow by this many bytes before memory is scarce, [`BUSY_INTERVAL`] is multiplied by
+/// ten.
 const AMPLE_HEADROOM: usize = 1 << 30;
 
 /// For how many [`CHECK_INTERVAL`]s a refused client is shown to operators: ten minutes.
@@ -45,11 +47,13 @@ pub(crate) fn shares(config: &Config) -> Shares {
 pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits {
     let log = shares(config).log;
     raft::Limits {
-        // The entries for a slow follower are copies from the WAL, and two followers may be slow at once.
+        // The entries in flight to a slow follower are copies from the WAL, which need memory of their own.
+        // Two followers may be slow at once, so each gets half of the share.
         window_bytes: limits.window_bytes.min(log / 2),
         catch_up_bytes: limits.catch_up_bytes.min(log),
         // Uncommitted entries are requests in flight, for which the members have already reserved memory.
-        // Only abandoned requests occupy more, so this limit can be generous.
+        // Only the entries of requests that their clients have abandoned occupy memory without a reservation,
+        // so this limit can be generous.
         uncommitted_bytes: limits.uncommitted_bytes.min(4 * log),
         ..limits
     }
@@ -58,11 +62,11 @@ pub(crate) fn raft_limits(config: &Config, limits: raft::Limits) -> raft::Limits
 /// Lowers the engine's limits to fit their shares of the memory limit.
 pub(crate) fn engine_settings(config: &Config) -> engine::Settings {
     let shares = shares(config);
-    let most = engine::Settings::default();
+    let defaults = engine::Settings::default();
     engine::Settings {
-        mailbox_bytes: most.mailbox_bytes.min(shares.events),
-        inbox_bytes: most.inbox_bytes.min(4 * shares.log),
-        ..most
+        mailbox_bytes: defaults.mailbox_bytes.min(shares.events),
+        inbox_bytes: defaults.inbox_bytes.min(4 * shares.log),
+        ..defaults
     }
 }
 
@@ -97,7 +101,7 @@ impl Memory {
     /// without a limit, or if the system does not report the memory of a process.
     pub fn spare(&self) -> Option<usize> {
         self.limit()?;
-        // The budget's mark is the memory use above which memory counts as short.
+        // The budget's mark is the memory use above which memory counts as scarce (`is_short`).
         Some(self.budget.mark().saturating_sub(anonymous_bytes()?))
     }
 
@@ -138,7 +142,7 @@ impl Memory {
             let used = anonymous_bytes();
             self.budget.measured(self.limit(), used);
             let is_ample = self.budget.mark().saturating_sub(used.unwrap_or(0)) >= AMPLE_HEADROOM;
-            let interval = if self.budget.is_short() { SHORT_INTERVAL } else { CHECK_INTERVAL };
+            let interval = if self.budget.is_short() { LOW_MEMORY_INTERVAL } else { CHECK_INTERVAL };
             // Completes when the last measurement is outdated: shortly after the budget requests a new one,
             // or regularly while requests wait for memory.
             let stale = async {

@@ -4,9 +4,9 @@
 //! are read at scrape time (`scrape`), so nothing has to keep them up to date.
 //!
 //! The metrics that every request updates are fields of [`Metrics`], so no name is looked up. Their durations
-//! go to a [`Times`], which is cheaper than the library's histogram. Metrics of features that only etcd has
-//! stay at zero (`unused`). A request is timed once, for both the metrics and the log. Only a slow request is
-//! logged ([`crate::slow`]), with the sizes of its values instead of the values.
+//! go to a [`Times`], which is cheaper than the histogram of the crate `prometheus`. Metrics of features that
+//! only etcd has stay at zero (module `unused`). A request is timed once, for both the metrics and the log.
+//! Only a slow request is logged ([`crate::slow`]), with the sizes of its values instead of the values.
 
 pub(crate) mod histogram;
 pub(crate) mod op_counters;
@@ -97,8 +97,8 @@ metrics! {
     wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
     scrub_finished = gauge("cairn_scrub_last_success_timestamp_seconds",
         "Unix time at which a scrub last found no damage in the database and the WAL; 0 before the first.");
-    // See [`Metrics::committed`]. Unlike a bbolt commit, a redb commit has no phases, so the next two metrics
-    // are equal.
+    // etcd times a whole bbolt commit and its write phase. A redb commit has no phases, so
+    // `Metrics::committed` records the same time in the next two metrics.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
         "Duration of commits of applied changes to the database.", 0.001, 14);
     commit_write = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds",
@@ -290,8 +290,9 @@ impl Metrics {
         }
     }
 
-    /// Records the times to encode and to sync a snapshot record in the WAL. Where Cairn writes such a
-    /// record, etcd writes a snapshot file, so the times go to etcd's metrics for that file.
+    /// Records the times to encode and to sync a snapshot record in the WAL, which marks the log up to its
+    /// index as *covered* by the database. Where Cairn writes such a record, etcd writes a snapshot file, so
+    /// the times go to etcd's metrics for that file.
     pub(crate) fn covered(&self, encoding: Duration, syncing: Duration) {
         self.snap_encoding.observe(encoding.as_secs_f64());
         self.snap_fsync.observe(syncing.as_secs_f64());

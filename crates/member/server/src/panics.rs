@@ -1,8 +1,8 @@
-//! Catches panics in [optional controllers](controllers::optional), without which a member can still serve,
-//! so that they do not stop the member, and reports them.
+//! Catches and reports panics in [optional controllers](controllers::optional). A member can serve without
+//! these controllers, so their panics need not stop it.
 //!
-//! Such a controller may happen to run Raft or apply entries. A panic in that code stops the member even if
-//! it is caught here (`engine/drive.rs`).
+//! Such a controller may happen to run Raft or apply entries. A panic inside Raft or while applying stops the
+//! member even if the panic is caught here (`engine/drive.rs`).
 
 use std::any::Any;
 use std::collections::BTreeMap;

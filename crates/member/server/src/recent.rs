@@ -8,7 +8,8 @@ use api::cairnpb::Problem;
 use api::problems::Kind;
 use parking_lot::Mutex;
 
-/// The most events of a kind that count, so that many fast syncs do not hide the slow ones that follow.
+/// Only this many of the newest events of each kind are kept. Otherwise, a long series of fast syncs would
+/// outweigh the slow ones that follow.
 const MAX_EVENTS: usize = 500;
 const SYNC_WINDOW: Duration = Duration::from_secs(300);
 const ELECTION_WINDOW: Duration = Duration::from_secs(3_600);
@@ -49,14 +50,14 @@ impl Recent {
 
     /// Estimates how long a write that lasted from `began` to `ended` has waited for this member's WAL. A
     /// write waits for at most two syncs: the one that was running, and its own. So the estimate is the sum
-    /// of the two longest.
+    /// of the two longest syncs that ended during the write.
     pub fn wal_wait(&self, began: Duration, ended: Duration) -> Duration {
         let syncs = self.syncs.0.lock();
         let since = syncs.iter().rev().take_while(|(at, _)| *at > began);
         let mut longest = [Duration::ZERO; 2];
         for &(at, took) in since.filter(|(at, _)| *at <= ended) {
-            // `at` is the end of a sync. Only its part after `began` counts, and it replaces the shorter of
-            // the two.
+            // `at` is the end of a sync. Only the part of the sync after `began` counts. `longest` is sorted,
+            // so that part replaces its shorter entry if it is longer.
             longest[0] = longest[0].max(took.min(at - began));
             longest.sort_unstable();
         }

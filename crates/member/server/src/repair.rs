@@ -52,8 +52,8 @@ impl RepairFiles for Config {
         // `stage` creates the temporary directory that would replace the `member` directory.
         let trial = self.dir().stage(Replacement::Repair("trial".to_owned())).map_err(io::Error::from)?;
         let Some(free) = platform::free_bytes(&self.data_dir) else { return Ok(()) };
-        // `store` is the space that a new copy of the database needs. If the damaged file does not reveal
-        // that, its size is used.
+        // `store` is the space that a new copy of the database needs. If that figure cannot be read from the
+        // damaged file, the file's size is used.
         let path = self.backend_path();
         let store =
             Footprint::read(&path).map_or_else(|| size(&path), |data| data.copy_bytes(compresses(self)));
@@ -85,6 +85,7 @@ impl RepairFiles for Config {
         warn_of_decompression(self, Footprint::read(&self.backend_path()).unwrap_or_default());
         let dir = self.dir();
         let why = replacement(repair);
+        // Completes or discards a replacement of the `member` directory that was interrupted.
         dir.recover()?;
         dir.create()?;
         // `Kept` has the paths to which the old files are moved. An interrupted earlier attempt may have
@@ -105,8 +106,8 @@ impl RepairFiles for Config {
     }
 }
 
-/// Writes `bytes` bytes from the file `from`, repeating it if necessary. Fails before less than
-/// [`DISK_RESERVE`] would be free.
+/// Writes `bytes` bytes to the file `to`, by copying the file `from` as often as necessary. Fails before less
+/// than [`DISK_RESERVE`] would be free.
 fn write_sample(from: &Path, to: &Path, mut bytes: u64) -> io::Result<()> {
     let mut sample = SpaceGuard::leaving(File::create(to)?, DISK_RESERVE);
     while let copied @ 1.. = io::copy(&mut File::open(from)?.take(bytes), &mut sample)? {
@@ -115,7 +116,8 @@ fn write_sample(from: &Path, to: &Path, mut bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Identifies the replacement of the `member` directory for this repair, which is named after its start time.
+/// Identifies the operation that replaces the `member` directory with an empty one for this repair. The
+/// operation is named after the repair's start time.
 fn replacement(repair: &LastRepair) -> Replacement {
     Replacement::Repair(crate::bootstrap::file_time(repair.since))
 }
@@ -127,8 +129,8 @@ fn size(path: &Path) -> u64 {
     own + inside.into_iter().flatten().flatten().map(|entry| size(&entry.path())).sum::<u64>()
 }
 
-/// Moves a `repair.json` that an earlier release has left beside the `member` directory into it, unless a
-/// repair is in progress.
+/// Moves `repair.json` into the `member` directory, if an earlier release has left it outside and no repair
+/// is in progress.
 pub(crate) fn move_record(config: &Config) {
     // After a failure the record stays at its old path, where it is still found.
     let _ = config.dir().update(datadir::MemberState::tidy_repair_record);
@@ -189,8 +191,8 @@ fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn
 /// connect there.
 ///
 /// Returns the cluster that the emptied member must join. Returns None if the repair is blocked and the data
-/// are still in place: the member then starts with them, and repeats its request. Also returns None if there
-/// are no data and the cluster has been replaced.
+/// are still in place: the member then starts with them, and repeats its request. Also returns None, and
+/// abandons the repair, if this machine has no data and another cluster has replaced its cluster.
 pub async fn rejoin(
     config: &Config,
     listeners: Vec<Listener>,

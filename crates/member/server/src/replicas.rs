@@ -108,8 +108,8 @@ impl Replication {
         self.follower.is_some()
     }
 
-    /// Waits until this process must change its role, or fetch its data again. The caller must stop it and
-    /// start it again.
+    /// Waits until this process must change its role, or fetch its data again. The caller must then stop this
+    /// process's [`Member`], and start it again.
     pub async fn needs_restart(&self) {
         self.restart.wait().await;
     }
@@ -157,7 +157,8 @@ pub fn replica_lag_reason(member: &Member) -> Option<String> {
 }
 
 /// Whether the cluster has handed over to a promoted replica, so that watches here would never get another
-/// event. A replica first gets the time `--replica-max-lag` to become the successor, or to find it.
+/// event. On a replica this becomes true only `--replica-max-lag` after the handover, which gives that
+/// replica time to be promoted itself, or to find the promoted one.
 pub fn is_superseded(member: &Member) -> bool {
     let grace =
         if member.replication.is_replica() { member.config().replica_max_lag } else { Duration::ZERO };
@@ -170,26 +171,28 @@ pub async fn ports_closing(member: &Member) {
     clock::race(member.stopping(), member.replication.closing.wait()).await;
 }
 
-/// Sends the replicas of a stopping process to other sources, and waits briefly for them to switch. A
-/// forwarded write cannot be retried if its connection breaks.
+/// Sends the replicas of a stopping process to other sources, and waits briefly for them to switch. They
+/// should switch before the connections break, because a replica cannot retry a write that it has forwarded
+/// on a broken connection.
 pub(crate) async fn dismiss(member: &Member) {
     let Replication { feed, leaving, restart, .. } = &member.replication;
     leaving.set();
     if feed.has_followers(member.now()) && !restart.is_set() {
-        // Waits for one round trip: the longest that the election timeout allows, but at most a second.
+        // Waits long enough for one round trip to the replicas: half the timeout for peers, but at most a
+        // second.
         tokio::time::sleep((member.config().duties.peer_timeout() / 2).min(Duration::from_secs(1))).await;
     }
 }
 
-/// Waits until a stop for a change of role should abandon the open requests. Requests that wait for the old
-/// cluster would never finish.
+/// Waits until the open requests must be abandoned, which is [`LAST_RESPONSES`] after this process has begun
+/// to stop for a restart. Requests that wait for the old cluster would never finish.
 pub async fn requests_abandoned(member: &Member) {
     member.replication.restart.wait().await;
     member.stopping().await;
     tokio::time::sleep(LAST_RESPONSES).await;
 }
 
-/// Reads the record of this replica.
+/// Reads this replica's record from the data directory: its identity, and the stage that it has reached.
 fn read_record(member: &Member) -> io::Result<ReplicaRecord> {
     Ok(member.config().dir().state()?.role.replica.ok_or(io::ErrorKind::NotFound)?)
 }
@@ -208,7 +211,7 @@ async fn change_record(
     .await?
 }
 
-/// The seconds since the stored time at which this replica was current.
+/// The seconds since this replica was last current, according to the time stored in its data directory.
 fn stored_age(config: &crate::Config) -> Result<Option<i64>, datadir::Error> {
     let stored = config.dir().read_current_at()?;
     Ok(stored.and_then(|time| backup::unix_time().checked_sub(time)).filter(|age| *age >= 0))
@@ -224,6 +227,7 @@ async fn flush(member: &Member) -> io::Result<()> {
 /// client ports, and records the handover on disk for a later start with `--replica-of`.
 pub(crate) fn follow_lineage(member: &Member) {
     gate_abandoned_keys(member);
+    // The incarnation to which this cluster has handed over, if it has.
     let successor = member.cluster().lineage.successor();
     if let Some(follower) = &member.replication.follower {
         follower.incarnation.send_replace(successor.is_none().then(|| member.cluster().lineage.incarnation));
@@ -261,9 +265,9 @@ pub(crate) fn follow_lineage(member: &Member) {
 /// Refuses requests for keys while this process's history is known to be abandoned: a standby has replaced
 /// the cluster in a failover, or this replica's source has refused it for that reason.
 pub(crate) fn gate_abandoned_keys(member: &Member) {
-    // This is read before the fence, because it becomes None once the fence is raised. In the other order,
-    // both could be missed.
-    // It is the standby that has replaced this cluster, for as long as the fence for that is not raised yet.
+    // `unfenced` is the standby that has replaced this cluster, and becomes None once the cluster is fenced.
+    // It is read before the fence: in the other order, a fence that is raised between the two reads would be
+    // missed by both.
     let unfenced = member.identity.replaced_by();
     let fence = member.cluster().lineage.fence.clone().filter(|fence| fence.is_failover);
     let standby = fence.map(|fence| fence.name).or(unfenced);

@@ -59,7 +59,7 @@ impl clock::Clock for Member {
     }
 }
 
-/// The proposals and reads of the member's own controllers.
+/// Proposals and read rounds that the member itself makes, for example for its controllers.
 impl Member {
     /// Proposes a command without a user, and waits until it is applied here.
     pub async fn propose(&self, command: impl Command) -> Result<Outcome, Error> {
@@ -130,6 +130,7 @@ impl Consensus for Member {
         confirms: Option<u64>,
         limit: Duration,
     ) -> Option<Vec<Renewed>> {
+        // `follower` is set only in a replica, which forwards the request to its source.
         if let Some(follower) = &self.replication.follower {
             return follower.renew(self, ids).await;
         }
@@ -240,8 +241,8 @@ impl ServiceHost for Member {
         hash: Option<String>,
         on_wrong: impl FnOnce() + Send + 'static,
     ) -> Result<bool, Error> {
-        // The highest bcrypt cost of any user. Each check lasts that long, so that its duration reveals
-        // nothing.
+        // Finds the highest bcrypt cost among the users' hashes. Each password check lasts at least as long
+        // as one of that cost, so that its duration reveals nothing.
         let cost = |store: &auth::Store| {
             store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
         };
@@ -280,7 +281,7 @@ impl ServiceHost for Member {
                 slow::range(self, request, steps, outcome);
             }
             RequestEvent::ReadTxn { request, steps, outcome } => {
-                // As in etcd, the duration excludes the read round.
+                // As in etcd, the duration excludes the read round, which ended at `steps.agreed`.
                 metrics.responded_read_only(outcome.is_ok(), steps.read - steps.agreed);
                 // The outline is the response without its key-value records, which are not needed for
                 // counting.

@@ -13,15 +13,16 @@ use crate::background;
 use crate::bootstrap::or_warn;
 use crate::member::Member;
 
-/// How often new samples are written. `RETRY` is the delay after a failed write.
+/// The interval at which new samples are written.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before the file is written again after a failed write.
 const RETRY: Duration = Duration::from_secs(600);
 
 /// The file of the time index, which is open for appending.
 pub(crate) struct TimeIndexFile {
     /// Tracks which samples the file has, and encodes the next write.
     journal: Journal,
-    /// None until the file has been rewritten, after the start or after a failed write.
+    /// None after the start and after a failed write, until the whole file has been rewritten.
     file: Option<File>,
 }
 
@@ -72,7 +73,7 @@ pub(crate) fn resume(member: &Member, last: u64) {
     save(member);
 }
 
-/// Fills the gaps in this member's time index with samples from a peer.
+/// Fills the gaps in this member's time index from `shared`, the encoded samples of a peer.
 pub(crate) fn inherit(member: &Member, shared: &[u8]) {
     if member.time_index().inherit(shared)
         && let Some(index_file) = &mut *member.time_index_file.lock()
@@ -146,8 +147,9 @@ impl Ticker {
         if raft.leader() == 0 {
             time_index.fall_behind();
         }
-        // The sample is taken before the confirmation, so that a leader that was paused does not confirm the
-        // time of its pause.
+        // The sample is taken before the new confirmation. After a pause of the process, the sampling then
+        // finds the previous confirmation expired, and does not count the pause as a time at which this
+        // member was up to date.
         time_index.sample(now);
         if raft.is_alone() {
             // The only voter cannot lag, so its confirmation has no time limit.
@@ -168,7 +170,8 @@ impl Ticker {
 pub(crate) fn finish(member: &Member) {
     member.time_index().close(unix_time());
     if let Some(mut index_file) = member.time_index_file.lock().take() {
-        // The maximal times make all remaining samples due.
+        // Passing the latest possible times makes the journal write all remaining samples now, including that
+        // of the current second.
         index_file.update(member, Duration::MAX, i64::MAX);
     }
 }

@@ -104,8 +104,8 @@ impl Server {
         failures: mpsc::UnboundedSender<ThreadFailure>,
     ) -> Result<Self, StartError> {
         let quota = apply::Quota::from_flag(config.quota_bytes);
-        // The settings that a replica would use after its promotion. `for_replica` removes them from
-        // `config`.
+        // The settings that a replica would use after its promotion. They are saved here, because
+        // `for_replica` below removes them from `config`.
         let as_member = (quota, replicas::promotion::settings(&config), config.backup.clone());
         // `following` has what a replica remembers from earlier runs.
         let (promotion, following) = match role {
@@ -174,7 +174,8 @@ impl Server {
         } else {
             controllers::resume(&*member, is_new);
         }
-        // After a forced start, this member is the only one.
+        // After a forced start, this member is the only one, and has no peers to connect to. `remotes` are
+        // the other members if this member has just joined, and its log does not list them yet.
         if !forced && !is_replica {
             peer_events::connect(&member, &member.cluster(), &remotes);
         }
@@ -211,7 +212,8 @@ impl Server {
         let host = shared();
         server.apply = Some(server.spawn("apply", move || engine::run_apply_thread(&*host)));
         if let Some(backups) = member.config().backup.clone() {
-            // The WAL keeps up to this many bytes of entries that the backups still need.
+            // The WAL retains `log_bytes` of entries for the backups, even if the database no longer needs
+            // them.
             wal.keep(backups.log_bytes);
             let host = shared();
             let reader = wal.reader();
@@ -293,6 +295,7 @@ impl Server {
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
         let began = member.now();
+        // The backup writer begins to stop, and this process's replicas are sent to other sources.
         scheduled::wind_down(&member);
         wait(replicas::dismiss(&member));
         // After a handover to a replica, the leadership is not transferred, because the other members are
@@ -324,6 +327,7 @@ impl Server {
         member.engine().apply_queue().close();
         join(self.apply.take());
         self.stop_compacting.store(true, Ordering::Release);
+        // The request wakes the compactor, so that it sees the flag.
         member.compaction.request();
         // Dropping the sender stops the scrub thread.
         let scrub = self.scrub.take().map(|(_stop, thread)| thread);
@@ -350,8 +354,9 @@ struct Shards {
     member: Arc<Member>,
     failures: mpsc::UnboundedSender<ThreadFailure>,
     serve: Box<dyn Fn(usize) -> Serving + Send + Sync>,
-    /// The revision when the first shard started, after which every shard's watchers begin. The current
-    /// revision at a later shard's start could be ahead of events that are still on their way to its mailbox.
+    /// The revision when the first shard started. Every shard delivers the watch events after this revision.
+    /// A shard that starts later must not use the then current revision, because events of earlier revisions
+    /// may still be on their way to its mailbox.
     revision: i64,
     /// Each thread holds a receiver until its own work is finished, so the channel closes when all threads
     /// are done.
@@ -364,7 +369,7 @@ struct Shards {
 impl Shards {
     fn start(self: Arc<Self>, number: usize) -> std::io::Result<JoinHandle<()>> {
         let serving = self.serving.subscribe();
-        let (hand_over, runtime) = oneshot::channel::<Runtime>();
+        let (runtime_sender, runtime) = oneshot::channel::<Runtime>();
         let thread = spawn_essential(
             self.failures.clone(),
             &format!("shard-{number}"),
@@ -389,7 +394,7 @@ impl Shards {
         )?;
         // The runtime is built after the thread has started. In the other order, a failed spawn would drop a
         // runtime inside the calling runtime, which tokio forbids.
-        let _ = hand_over.send(Builder::new_current_thread().enable_io().enable_time().build()?);
+        let _ = runtime_sender.send(Builder::new_current_thread().enable_io().enable_time().build()?);
         Ok(thread)
     }
 
@@ -400,9 +405,10 @@ impl Shards {
         let task =
             Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
         threads.enter(number);
-        // The shard runs in a task of its own, or each request would also poll all controllers. When the load
-        // falls, the task moves to another thread together with the connections whose watch streams it has,
-        // so that events do not wake this thread.
+        // The shard runs in a task of its own, because otherwise each request would also poll all
+        // controllers. When the load falls and this thread is no longer needed, the task moves to another
+        // thread, together with the connections whose watch streams it serves. Watch events then do not wake
+        // this thread.
         let (alive, ended) = oneshot::channel::<()>();
         let task = async move {
             task.await;
@@ -489,6 +495,8 @@ fn scrub(member: &Member, log: LogReader, stop: &Receiver<Infallible>) -> Result
     let mut wait = member.config().scrub_interval;
     let mut scrubber = Scrubber::new(log, wait);
     while stop.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
+        // A step returns the time until the next step. After a panic, `catch_now` returns the delay before
+        // the retry.
         wait = member.panics.catch_now("scrub", || scrubber.step(member)).unwrap_or_else(|delay| delay);
     }
     Ok(())
@@ -504,6 +512,7 @@ fn join(thread: Option<JoinHandle<()>>) {
 /// Runs the controllers and the other periodic tasks, until the member stops.
 async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<ThreadFailure>) {
     let host = &**member;
+    // `optional` runs a task without which the member can serve, and restarts that task after a panic.
     let times = optional(host, "times of revisions", || revision_times::monitor(member));
     let memory = optional(host, "memory limit", || member.memory().monitor(host));
     if member.replication.is_replica() {

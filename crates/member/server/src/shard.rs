@@ -37,7 +37,8 @@ type Confirmed = Result<(), Error>;
 pub(crate) struct Shard {
     member: Arc<Member>,
     pipeline: engine::Shard<TaskWaiter<ProposalResult>, TaskWaiter<Confirmed>>,
-    /// The user of each watch stream, and the progress of rechecking their permissions.
+    /// The user of each watch stream, and the progress of rechecking these users' permissions. `WatchRights`
+    /// calls one such recheck a "round", which is unrelated to read rounds.
     watch_rights: RefCell<WatchRights>,
     /// [`crate::is_superseded`] at the last sweep. If it is set, watch streams close, so that their clients
     /// switch to the new cluster.
@@ -58,7 +59,9 @@ impl Shard {
         CURRENT.with_borrow(|shard| f(shard.as_ref().expect("called on one of the member's runtime threads")))
     }
 
-    /// Gives the calling thread shard `number` of the member. Its watchers read the events after `revision`.
+    /// Creates the member's shard with this `number`, and makes it the shard of the calling thread.
+    /// `first_request` is where the numbering of its requests begins. Its watchers read the events after
+    /// `revision`.
     pub(crate) fn install(
         member: Arc<Member>,
         number: usize,
@@ -80,7 +83,8 @@ impl Shard {
     /// Runs a shard until the future is dropped.
     pub(crate) async fn serve(shard: SharedShard) {
         let mut mail = Mail::default();
-        // Timers are replaced and not reset, so that they follow this task to another thread.
+        // A tokio timer belongs to the runtime on which it was created. So timers are replaced and not reset,
+        // in case this task has moved to another thread.
         let mut sweep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         // Holds at most one `yield_now`, which completes once all ready tasks and sockets of this thread have
         // been served. That begins the shard's next *turn*, in which it continues with work that it has

@@ -17,7 +17,8 @@ use service::{Error, ReadSteps};
 
 use crate::member::Member;
 
-/// The time after which the steps of a request are logged (etcd's number).
+/// A request that lasts longer than this is *traced*: it is logged with its slow steps. etcd has the same
+/// threshold.
 pub(crate) const TRACED: Duration = Duration::from_millis(100);
 
 /// A step of a request, and its time.
@@ -45,7 +46,8 @@ fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[St
     );
 }
 
-/// Describes the steps that lasted longer than their share of [`TRACED`].
+/// Describes the slow steps: those that lasted longer than [`TRACED`] divided by one more than the number of
+/// steps.
 fn describe(steps: &[Step]) -> Vec<String> {
     let share = TRACED / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
     let long = steps.iter().filter(|(_, took)| *took > share);
@@ -131,7 +133,8 @@ pub const READ_STEPS: [&str; 3] = [
 ];
 
 fn trace_read(operation: &str, detail: &[(&str, String)], steps: ReadSteps) {
-    // `steps` has the time at which each step has ended.
+    // These three variables are the names of the steps. The fields of `steps` with the same names are the
+    // times at which the steps ended.
     let [agreed, permitted, read] = READ_STEPS;
     let times = [
         (agreed, steps.agreed - steps.began),
@@ -208,8 +211,9 @@ pub(crate) fn read_txn(
 
 /// The number of records of each range in a read-only transaction.
 fn record_counts(body: &Body) -> Vec<usize> {
-    // The outline of a long response has no records. Those are in `long.lists`, each with the position of its
-    // operation.
+    // In a `Body::Long`, the *outline* is the response without its key-value records, so each count is 0 at
+    // first. The records are in `long.lists`, where each list has the position of its operation. Any other
+    // body is its own outline.
     let Body::Txn(txn) = body.outline() else { return Vec::new() };
     let ranges = txn.responses.iter().filter_map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Some(range.kvs.len()),

@@ -17,7 +17,8 @@ use raft::Index;
 use crate::background;
 use crate::member::Member;
 
-/// The suffix of files that earlier releases made for other members.
+/// The suffix of the snapshot files that earlier releases of Cairn wrote before they sent them to other
+/// members.
 const OUTGOING: &str = ".out.db";
 
 /// The path of the received snapshot at `index`.
@@ -57,7 +58,7 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let dir = member.config().snapshot_dir();
     remove(member.backend().pace(), &incoming_path(&dir, index));
     let _ = fs::remove_file(dir.join(snapshot::members_file_name(index)));
-    // Also removes the converted database that may be kept for this snapshot.
+    // The backend may still have the database file that it has built from this snapshot.
     let _ = member.backend().remove_kept(Some(index.0));
 }
 

@@ -36,8 +36,9 @@ pub(crate) fn blocking<T: Send + 'static>(
 /// Returns the function that spawns a read which has to wait for the disk. The first call sets the number of
 /// threads for such reads in this process.
 ///
-/// The allocator keeps about 2 MB for each thread, so all shards share one pool. The pool of a shard's own
-/// runtime would start a further thread whenever a read arrives before the previous read's thread is idle.
+/// All shards share one pool for these reads, because the allocator keeps about 2 MB for each thread. If each
+/// shard used the pool of its own runtime, there would be many threads: such a pool starts another one
+/// whenever a read arrives while none is idle.
 pub(crate) fn disk_reads(threads: usize) -> fn(service::BlockingJob) {
     static THREADS: OnceLock<Runtime> = OnceLock::new();
     THREADS.get_or_init(|| {

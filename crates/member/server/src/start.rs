@@ -45,7 +45,8 @@ pub trait Launcher {
         Ok(config.cluster_state.into())
     }
 
-    /// Requests the repair. If it is granted, enters the members in `config`.
+    /// Requests the repair of this member from its cluster. If the repair is granted, enters the members in
+    /// `config`.
     fn repair(&mut self, _config: &mut Config) -> Result<StepResult, StartError> {
         Ok(StepResult::RepairBlocked)
     }
@@ -110,7 +111,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
     conversion::recover(&config.dir())?;
     sync_names(&config.dir())?;
     let mut is_first_start = !contents(&config.dir())?.has_started();
-    // The flag is saved here, because a search overwrites `cluster_state` with its result.
+    // The value of `--initial-cluster-state` is saved here, because a search overwrites `cluster_state` with
+    // its result.
     let is_existing = config.cluster_state == ClusterState::Existing;
     let mut result = None;
     let mut own_backups = OwnBackups::default();
@@ -137,15 +139,17 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             }
         }
         if matches!(step, Step::Bootstrap | Step::Join) && config.dir().create().is_ok() {
-            // Records that this deployment, which the rejoin token identifies, has become a member.
+            // Records the `--rejoin-token` with which this machine becomes a member. After a removal, only a
+            // start with another token joins again.
             removed::record_membership(&config.dir(), &config.duties.rejoin_token);
         }
         match step {
             Step::Repair => {
                 result = Some(launcher.repair(config)?);
                 if result == Some(StepResult::Admitted) {
-                    // The record of an earlier promotion was set aside with the data, so an outdated
-                    // `--replica-of` is recorded again.
+                    // A promoted replica may still have its outdated `--replica-of`. The repair has moved the
+                    // record of that promotion aside with the data, so the flag's value is recorded again as
+                    // outdated.
                     directory::keep_former_sources(config)?;
                 }
             }
@@ -155,6 +159,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 launcher.wait(Box::pin(responding(&ports, directory::check_join(config, &replica()))))?;
                 result = Some(launcher.search(config)?);
             }
+            // The directory holds a removed member. Once the cluster confirms the removal, this machine
+            // searches for the cluster, to join it as a new member.
             Step::SearchAsSuccessor => {
                 let peers = PeerClient::of(config);
                 result =
@@ -186,8 +192,9 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                     }
                     _ => unreachable!("only these lead here"),
                 }
-                // The search is repeated only with `--join`: it alone can find something new, and a discovery
-                // service accepts a member only once. There is no search while a restore is running.
+                // A `result` of `None` repeats the search for the cluster. That is done only with `--join`:
+                // no other kind of search can find something new, and a discovery service accepts a member
+                // only once. There is no search while a restore is running.
                 let searches = !config.duties.join.is_empty() && !contents(&config.dir())?.is_restoring;
                 result = (!searches).then_some(StepResult::NoCluster);
             }
@@ -205,11 +212,12 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 force_new_cluster::run(config, launcher.peer_listeners())?;
                 result = Some(StepResult::Forced);
             }
+            // A script has emptied etcd's folders in the data directory, so the database is moved aside too.
             Step::Empty => {
                 db_hard_link::empty(config)?;
                 is_first_start = true;
-                // The scripts for etcd that have emptied the folders will look for `snap/db` again, so the
-                // hard link is needed.
+                // That script will look for etcd's `snap/db` again. With this setting, the member provides
+                // the file as a hard link.
                 config.is_named_etcd = true;
             }
             Step::AdoptCopy => db_hard_link::adopt_copy(config)?,
@@ -305,7 +313,8 @@ pub fn repair_after(config: &Config, error: &StartError) -> bool {
 fn as_member(config: &mut Config, state: &MemberState) -> Role {
     let identity = &state.identity;
     if let Some(password) = &mut config.root_password {
-        // Only a restore sets `log_id`.
+        // A member counts as the creator of its cluster if it began empty or was restored. Only a restore
+        // sets `log_id`.
         password.created_cluster = identity.began_empty || identity.log_id.is_some();
     }
     let promotion = match state.role.replica.as_ref().map(|record| &record.stage) {
@@ -377,7 +386,7 @@ fn read(config: &Config) -> Result<(Directory, MemberState), StartError> {
         was_member: replica.is_some_and(|record| record.was_member),
         has_handed_over: state.role.handed_over.is_some(),
         was_forced: state.operations.forced_at.is_some(),
-        // A forced start has left the revision still to be raised.
+        // A forced start has yet to raise the revision above the revisions of the old cluster.
         must_raise: state.operations.raise.is_some(),
         is_repairing: controllers::repair::rejoin::is_repairing(config, &config.duties),
         predecessor: removed::predecessor(&state, &config.duties.rejoin_token),

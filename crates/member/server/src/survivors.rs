@@ -19,13 +19,15 @@ use crate::calls::log;
 use crate::config::Config;
 use crate::controller_host::PeerClient;
 
-/// A member or a replica that has not responded after so long counts as lost.
+/// The timeout of the first request to a member or a replica. A process that does not respond in this time
+/// counts as lost.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout of each further request to a process that has already responded.
 const LATER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A timeline of the backups, a member or a replica that has responded.
+/// A survivor that the search has found: a timeline of the backups, or a process (member or replica) that has
+/// responded.
 pub(crate) struct Found<'a> {
     /// How far the survivor's log and revision go.
     reach: Reach,
@@ -72,9 +74,10 @@ impl<'a> Search<'a> {
         timelines.into_iter().map(Found::of_timeline).chain(processes).collect()
     }
 
-    /// Like [`Search::run`] for the `standbys`. It also queries the processes at the URLs of the `members`,
-    /// and checks whether they have a leader. Those count with any incarnation and any ID: such a process may
-    /// have been forced already, or may be the member of which this directory is a copy.
+    /// Like [`Search::run`] with the URLs of the `standbys`. It also queries the processes at the URLs of the
+    /// `members`, and checks whether they have a leader. A process at a member's URL is a survivor whatever
+    /// its incarnation and member ID: it may have had a forced start already, or this data directory may be a
+    /// copy of that process's.
     pub(crate) async fn for_forced_start(
         self,
         tail: &Tail,
@@ -241,7 +244,7 @@ impl Survivor for Found<'_> {
 }
 
 /// The message for newer writes that have survived, but cannot be appended to this process's log. `flag` is
-/// the flag that drops them.
+/// the command-line flag with which the operator can accept their loss.
 pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Option<String> {
     // `ahead` is the most advanced survivor whose writes were not copied, with the reason.
     let (at, why) = compared.ahead.as_ref()?;
@@ -252,7 +255,7 @@ pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Opti
     ))
 }
 
-/// Logs from which survivors entries were fetched, and which revision they have led to.
+/// Logs the names of the survivors that have supplied entries, and the revision after those entries.
 pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
     if !compared.taken_from.is_empty() {
         let from = Vec::from_iter(compared.taken_from.iter().map(|at| found[*at].name())).join(", ");

@@ -33,7 +33,8 @@ struct Measurements {
     syncs: i64,
     slow_syncs: i64,
     slow_sync_time: Duration,
-    /// The part of an unfinished write's duration that earlier measurements have already counted.
+    /// For a write to the WAL that is still running, the part of its duration that [`measure_vitals`] has
+    /// already reported.
     counted_of_running: Duration,
     /// By how much the clock thread has overslept. Unlike the scheduler's times, this includes pauses of the
     /// whole process or machine.
@@ -53,7 +54,7 @@ impl Vitals {
         }
     }
 
-    /// Records that the clock thread has woken `late` after its timer was due.
+    /// Records that the clock thread has woken too late. `late` is the time since its timer was due.
     pub(crate) fn overslept(&self, late: Duration) {
         self.measurements.lock().overslept += late;
     }
@@ -68,7 +69,8 @@ impl Vitals {
 /// Returns what has happened since the last call.
 pub fn measure_vitals(member: &Member) -> Activity {
     let mut measurements = member.vitals.measurements.lock();
-    // An unfinished write counts too, because a disk that hangs completes no sync.
+    // `waits` returns how long the current write to the WAL has lasted. Such an unfinished write counts too,
+    // because a disk that hangs completes no sync.
     let running = Some(member.leadership.wal_wait.waits(member.now())).filter(|time| *time > SLOW_SYNC);
     let next = Measurements { counted_of_running: running.unwrap_or_default(), ..Measurements::default() };
     let taken = std::mem::replace(&mut *measurements, next);

@@ -45,7 +45,7 @@ impl WatchStream {
         self.shard.lock().set_watching_user(self.id, identity)
     }
 
-    /// Calls `f` with the watchers of its shard, the id of this stream and the store's current revision.
+    /// Calls `f` with the hub of this stream's shard, the ID of this stream and the store's current revision.
     pub fn with<T>(&self, f: impl FnOnce(&mut Hub, StreamId, i64) -> T) -> T {
         self.shard.lock().hub(|hub| f(hub, self.id, self.member.store().current_revision()))
     }
@@ -55,12 +55,13 @@ impl WatchStream {
         self.shard.lock().hub(|hub| hub.is_backed_up(self.id))
     }
 
-    /// True if frames are queued, or watchers have history left to read.
+    /// True if responses are queued, or watchers have history left to read.
     pub fn has_more(&self) -> bool {
         self.shard.lock().hub(|hub| hub.has_more(self.id))
     }
 
-    /// The next frame to send. Returns `None` once the member stops, or refuses requests for keys.
+    /// The next frame to send, which is one encoded `WatchResponse`. Returns `None` once the member stops, or
+    /// refuses requests for keys.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
         self.shard.lock().poll_stream(self.id, context)
     }

@@ -8,9 +8,9 @@
 //! comparison and operation, in both branches, and the keys of each lease that it names. The first missing
 //! permission rejects it on every member, and so does an older auth revision.
 //!
-//! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each
-//! member decides by itself which signed tokens have expired. Expiry therefore decides only who may start a
-//! call, and never what an entry does.
+//! The permissions that a read needs are listed in the same way. They are checked after its read round and
+//! again after reading ([`Reader`]). Each member decides by itself which signed tokens have expired. Expiry
+//! therefore decides only who may start a call, and never what an entry does.
 
 use api::key_range::KeyRange;
 use api::tenants::compaction_counter;
@@ -63,8 +63,8 @@ fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
         // The round runs even if authentication seems disabled, since this member may lag. Snapshots, hashes
         // and diffs also rely on this round to see every acknowledged write.
         Requirement::Root => true,
-        // `Browse` has no read round of its own, so that it also works without a leader. It relies on this
-        // one, which gives up if there is no leader.
+        // `Browse` must also work without a leader, so its handler has no read round. It relies on the round
+        // in `admit`, which lets the call proceed if there is no leader.
         Requirement::User if method == Method::Browse => true,
         Requirement::User => host.shared().auth.is_enabled(),
         Requirement::Open | Requirement::PerRequest => {
@@ -160,7 +160,8 @@ pub(crate) async fn allow_before_limit(
 }
 
 /// Checks that a caller may compact. A tenant's user, who only raises its own floor, needs write permission
-/// for the tenant's compaction counter. All others need the role `root`.
+/// for the tenant's compaction counter, the key with which its kube-apiservers agree on compactions. All
+/// others need the role `root`.
 pub(crate) fn allow_compaction(
     host: &impl ServiceHost,
     cluster: &apply::Cluster,

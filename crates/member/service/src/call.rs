@@ -44,7 +44,8 @@ pub struct Call {
     /// Whether the call has the metadata [`api::DIFFERING_DATA_HEADER`], which requests a snapshot even if
     /// this member's data has diverged.
     pub accepts_differing_data: bool,
-    /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer
+    /// Set for the requests inside a lock or an election, and holds the client's identity from the start of
+    /// the outer call. These requests do not check the credentials again, because the client may wait longer
     /// than its token lives.
     pub(crate) identity: Option<Identity>,
 }
@@ -114,7 +115,7 @@ pub struct CallDetails {
     pub must_finish: bool,
     /// Whether the call is a range with a limit.
     pub is_paged: bool,
-    /// What the call has waited for.
+    /// How long the call has waited, and for what.
     pub times: CallTimes,
     /// How far the response has been sent.
     pub sending: Sending,

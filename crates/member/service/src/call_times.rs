@@ -12,7 +12,7 @@ use crate::CallObserver;
 pub struct CallTimes {
     /// The wait for memory or for a turn.
     pub turn: Duration,
-    /// The wait for a flush, or for rows that are not cached.
+    /// The wait for the disk: for a flush of the database, or for a read of records that are not cached.
     pub disk: Duration,
     /// The wait for the client to receive a long response.
     pub client: Duration,

@@ -20,10 +20,12 @@ pub async fn member_list(
     if request.linearizable {
         host.read_index().await?;
     }
-    // The user is checked after the read round, since it may have been created just now.
+    // The user is checked after the read round, since this member may only then have applied the creation of
+    // that user.
     access::require_user(host, &access::caller(host, call)?)?;
-    // A client may replace its endpoints by this list. So a replica lists itself first, to keep the client,
-    // and then the members as a fallback.
+    // A client may replace its endpoints by this list. So a replica lists itself first, so that the client
+    // stays with it, and then the members as a fallback. `as_replica` is the replica's own entry, and `None`
+    // on a member.
     let cluster = host.shared().cluster.get();
     let members = host.as_replica().into_iter().chain(cluster.members.values().map(Member::from)).collect();
     // As in etcd, the header has no revision, since members are not part of the key space.

@@ -31,7 +31,8 @@ pub enum ProposalMode {
     /// later leader may have made obsolete.
     InTerm(Term),
     /// The proposal ignores the request timeout, and waits until its outcome is known. Use it for a command
-    /// that must be undone if its client has disconnected.
+    /// that must be undone if its client has disconnected: the caller has to know whether the command took
+    /// effect.
     UntilKnown,
 }
 
@@ -144,7 +145,7 @@ pub(crate) async fn execute<C: Command>(
     // While a member runs etcd, a user name that is not UTF-8 must not enter the log.
     mixed_cluster::check_name(host, &caller.user)?;
     // Old releases of etcd apply entries without a permission check during an alarm, so the check is made
-    // here. The request ID of this trial encoding does not matter.
+    // here. The command is encoded only for this check, so its request ID does not matter.
     if mixed_cluster::skips_permissions(host) {
         let header = RequestHeader { id: 1, username: caller.user.clone(), auth_revision: caller.revision };
         Box::pin(mixed_cluster::check_entry(host, raft_request::encode_as(&header, &command))).await?;
@@ -152,7 +153,8 @@ pub(crate) async fn execute<C: Command>(
     let mut entry = Arc::default();
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
-    // A few cached records are read into the response at once. Others are read while it is sent.
+    // If the reply's records are few and cached, they are read into the response now. Otherwise they are read
+    // while the response is sent.
     let read_short = |reply: Reply| Reads::of(host).without_waiting(|| reply.read_short());
     // When the entry was applied, for the call's trace.
     let applying = outcome.as_ref().ok().and_then(|(_, applying)| *applying);
@@ -168,7 +170,8 @@ pub(crate) async fn execute<C: Command>(
 }
 
 /// Like [`propose`], but also returns the time at which the entry was applied. Stores the encoded command in
-/// `entry`, for logs and traces. Once `link` is abandoned, the command is not added to any log.
+/// `entry`, for logs and traces. `link` shows whether the client still waits. Once the client has gone, the
+/// command is dropped, unless it is already in a Raft log.
 pub(crate) async fn propose_entry<C: Command>(
     host: &impl ServiceHost,
     caller: &Caller,

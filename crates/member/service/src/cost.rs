@@ -11,11 +11,12 @@ use crate::EncodedTxn;
 /// The cost of deleting a key or reading its value, in visited keys.
 const STORED_KEY_COST: usize = 10;
 
-/// The most operations that a transaction without nesting has by default.
+/// The most operations of a transaction without nesting, at the default `--max-txn-ops`: 128 comparisons, and
+/// 128 operations in each of the two branches.
 const FEW_OPERATIONS: usize = 3 * 128;
 
-/// The memory of one operation in addition to its encoding. It covers the decoded forms here and at apply
-/// time, the record for the access log, and the response.
+/// The memory of one operation in addition to its encoding. It covers the operation as the serving member
+/// decodes it and as it is decoded again when applied, the record for the access log, and the response.
 pub(crate) const OPERATION_BYTES: usize = 1 << 10;
 
 /// The cost of executing one operation, in visited keys.
@@ -48,8 +49,8 @@ pub(crate) fn kept_by_put(store: &Store, put: &PutRequest) -> usize {
     stored.flatten().map_or(0, |stored| stored.records.bytes())
 }
 
-/// The bytes that the puts with `ignore_value` copy, in the larger branch of a transaction. All copies are in
-/// memory while it is applied.
+/// The bytes that the puts with `ignore_value` copy, in the larger branch of a transaction. Such a put keeps
+/// the key's value by copying it into the new record. All copies are in memory while it is applied.
 pub(crate) fn kept_values(store: &Store, request: &TxnRequest) -> usize {
     let kept = |op: &RequestOp| match &op.request {
         Some(Request::RequestPut(put)) => kept_by_put(store, put),
@@ -71,8 +72,8 @@ pub(crate) fn copy(bytes: usize) -> Cost {
 
 fn compare(store: &Store, compare: &Compare) -> Cost {
     let all = all_of(store, Store::cost, &compare.key, &compare.range_end);
-    // Reading 100 bytes of values counts as visiting one key.
     let reads_values = compare.target() == CompareTarget::Value;
+    // Reading 100 bytes of values counts as visiting one key.
     Cost {
         keys: if reads_values { all.keys * STORED_KEY_COST + all.bytes / 100 } else { all.keys },
         ..Cost::default()
@@ -129,7 +130,8 @@ pub(crate) fn operations(count: usize) -> Cost {
     Cost { keys: count * OPERATION_COST, memory, ..Cost::default() }
 }
 
-/// Whether a deletion costs nothing, whatever the store holds. It then needs no reservation.
+/// Whether a deletion is *free*: its estimated cost is zero whatever the store holds, because it names a
+/// single key. A free request needs no reservation in the budget.
 pub fn is_free_delete(request: &DeleteRangeRequest) -> bool {
     request.range_end.is_empty()
 }

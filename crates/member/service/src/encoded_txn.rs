@@ -1,7 +1,7 @@
 //! A transaction that is not decoded yet.
 //!
 //! An operation may have two bytes on the wire, and occupies hundreds when it is decoded. So the operations
-//! are counted in the encoding, and their memory is reserved first.
+//! are counted in the encoded bytes, and their memory is reserved before the transaction is decoded.
 
 use api::etcdserverpb::TxnRequest;
 use api::limits::TXN_DEPTH;
@@ -16,7 +16,7 @@ use crate::Error;
 const BRANCHES: [u32; 2] = [2, 3];
 const REQUEST_TXN: u32 = 4;
 
-/// The encoding of a `TxnRequest`. Decoding this as a message only keeps the bytes.
+/// The encoding of a `TxnRequest`. Its implementation of [`Message`] stores the bytes without parsing them.
 #[derive(Clone, Debug, Default)]
 pub struct EncodedTxn(Bytes);
 
@@ -45,8 +45,9 @@ struct Counter {
 }
 
 impl Counter {
-    /// Counts the fields of an encoded transaction. Returns `None` if it is malformed or too deep, or has too
-    /// many operations.
+    /// Counts the fields of an encoded transaction, each of which is a comparison or an operation, and those
+    /// of its nested transactions. Returns `None` if the transaction is malformed, has more than `depth`
+    /// levels, or has too many operations.
     fn txn(&mut self, mut fields: &[u8], depth: usize) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         while !fields.is_empty() {
@@ -63,7 +64,8 @@ impl Counter {
     }
 }
 
-/// Removes the first field. Returns its number, and its contents if it has a length.
+/// Removes the first field. Returns its number and its contents, which are empty unless the field is
+/// length-delimited.
 fn next_field<'a>(fields: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (number, wire) = encoding::decode_key(fields).ok()?;
     if wire != WireType::LengthDelimited {
@@ -81,8 +83,8 @@ impl Message for EncodedTxn {
         Ok(())
     }
 
-    /// prost calls this only if the transaction is a field of another message. The field is decoded, encoded
-    /// again and appended.
+    /// prost calls this only if the transaction is a field of another message. It passes one field of the
+    /// transaction, which is decoded, encoded again and appended to the stored bytes.
     fn merge_field(
         &mut self,
         number: u32,

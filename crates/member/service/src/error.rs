@@ -25,8 +25,8 @@ pub enum Error {
     Interrupted,
     /// The state machine returned the reply of another command.
     UnexpectedReply,
-    /// The name of a user or role is too long for a snapshot and for etcd's members. The number is its length
-    /// in bytes.
+    /// The name of a user or role is too long to be stored in a snapshot, or by a member that runs etcd. The
+    /// number is its length in bytes.
     NameTooLong(usize),
     /// The request would crash a member that runs etcd, or have a different effect there. The text describes
     /// what cannot be done.
@@ -36,7 +36,7 @@ pub enum Error {
     ServesNoKeys {
         /// Why no keys are served.
         reason: Box<str>,
-        /// Whether the method can write.
+        /// Whether the refused RPC can write.
         is_write: bool,
     },
     /// The request cannot be decoded.
@@ -85,8 +85,8 @@ impl Error {
                 engine::Error::Timeout => Etcd::Timeout,
                 engine::Error::TimeoutLeaderFail => Etcd::TimeoutDueToLeaderFail,
                 engine::Error::TimeoutConnectionLost => Etcd::TimeoutDueToConnectionLost,
-                // etcd returns this error when it has no leader. After this code, Go's client retries even a
-                // write at its next endpoint.
+                // The request never reached the log. etcd returns the code and text below when it has no
+                // leader, and Go's client then retries the request at its next endpoint, even a write.
                 engine::Error::NotProposed => {
                     return (Code::DeadlineExceeded, "context deadline exceeded".into());
                 }
@@ -120,7 +120,8 @@ impl Error {
             Error::RefusedInMixedCluster(what) => {
                 (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
-            // Clients retry a write at another member only after this fixed text, so it replaces the reason.
+            // Clients retry a write at another member only if the error has the fixed text `NOT_PROCESSED`,
+            // so that text is sent instead of the reason.
             Error::ServesNoKeys { is_write: true, .. } => {
                 (Code::Unavailable, api::error::NOT_PROCESSED.into())
             }

@@ -19,11 +19,11 @@ use bytes::Bytes;
 
 use crate::{Call, Error, ServiceHost, access};
 
-/// A revision that every version of Cairn and etcd rejects as compacted in a transaction, if its branch is
-/// taken.
+/// A range in a transaction that reads at this revision fails as compacted, in every version of Cairn and
+/// etcd, if the branch with that range is taken.
 const COMPACTED: i64 = -2;
 
-/// The floor of a user, if that is above the real compaction.
+/// The floor of a user, if it is above the revision up to which the store is really compacted.
 pub fn of_user(host: &impl ServiceHost, user: &str) -> Option<i64> {
     let store = &host.shared().store;
     let floor = host.shared().cluster.read(|cluster| cluster.tenancy.floor(store, user));
@@ -121,8 +121,8 @@ pub(crate) fn rename_in_txn(host: &impl ServiceHost, call: &Call, txn: &mut TxnR
 /// alias.
 ///
 /// A client's alias changes when it joins or leaves a tenant, or when authentication is switched on or off.
-/// kube-apiserver accepts any version of the counter, but panics if the key is gone. The value 0 means that
-/// nothing is compacted.
+/// kube-apiserver accepts any version of the counter, but panics if the key is gone. The new counter gets the
+/// value 0, which means that nothing is compacted.
 pub(crate) fn missing_counter(host: &impl ServiceHost, txn: &TxnRequest) -> Option<TxnRequest> {
     let compare = txn.compare.first().filter(|compare| is_compaction_counter(&compare.key))?;
     let store = &host.shared().store;

@@ -22,8 +22,8 @@ use crate::call_times::timed_turn;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, CallDetails, CallObserver, Error, ServiceHost, TimedWait};
 
-/// Responses with at most this many bytes of records are sent without a reservation, since the call itself
-/// occupies as much.
+/// Responses with at most this many bytes of records are sent without a reservation, since the state of any
+/// call already occupies about that much memory.
 pub const SHORT_RESPONSE: usize = 4 << 10;
 
 /// The bytes of a long response that are read at a time.
@@ -53,9 +53,9 @@ const ENTRY_KEYS: usize = 200;
 /// in the log at a time.
 const RESERVED_BYTES_PER_KEY: usize = 128;
 
-/// The longest time that a large write waits for a flush before it is proposed anyway. It checks every
-/// [`FLUSH_POLL_INTERVAL`].
+/// The longest time that a large write waits for a flush before it is proposed anyway.
 const MAX_FLUSH_WAIT: Duration = Duration::from_secs(1);
+/// The time between two checks of the write buffer during that wait.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How many calls may be in flight before further calls must reserve memory.
@@ -89,7 +89,8 @@ pub struct Flow {
     /// Whether an overloaded budget may refuse the call. False once the call has had an effect or has sent
     /// something; it then waits without limit.
     may_be_refused: bool,
-    /// See [`Call::wants_previews`].
+    /// Whether a long response is produced twice, so that the JSON gateway can measure the first copy, the
+    /// *preview*: see [`Call::wants_previews`].
     pub wants_previews: bool,
 }
 
@@ -286,8 +287,9 @@ impl Flow {
     }
 }
 
-/// Refuses a transaction that would exceed the memory limit even if it ran alone. `kept` are the bytes of the
-/// values that it copies, which exist twice until they are flushed.
+/// Refuses a transaction that needs more than three quarters of the memory limit, since it would not fit even
+/// if it ran alone. `kept` is the size in bytes of the existing values that it copies into new versions.
+/// These values exist twice until they are flushed.
 pub(crate) fn check_txn(host: &impl ServiceHost, cost: Cost, kept: usize) -> Result<(), Error> {
     let needed = cost.memory.saturating_add(2 * kept);
     match host.enforced_memory_limit() {
@@ -359,14 +361,14 @@ async fn reserve_write(flow: Flow, cost: Cost, needs_turn: bool) -> Result<Write
     if !needs_turn {
         return Ok(WritePermits { response, turn: None });
     }
-    // `admit_call` has already charged the call's memory, so the call waits as a started one and cannot be
-    // refused.
+    // `admit_call` has already charged the call's memory. So the flow is marked as `started`, which makes the
+    // call wait for its turn without another charge, and keeps it from being refused.
     let turn = flow.started().turn(Resource::Writes, cost.keys.max(ENTRY_KEYS)).await?;
     Ok(WritePermits { response, turn: Some(turn) })
 }
 
-/// Reserves the memory of a lock, a campaign or an observer, which may wait for days with a watcher of its
-/// own.
+/// Reserves the memory of a `Lock`, `Campaign` or `Observe` call, which may wait for days with a watcher of
+/// its own.
 pub(crate) fn admit_waiter(host: &impl ServiceHost, call: &Call) -> Result<StreamBuffer, Error> {
     let flow = Flow::of(host, call, b"");
     Ok(StreamBuffer::new(&flow.budget, Some(flow.connection()))
@@ -397,8 +399,8 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Counts a call as in flight, and reserves its memory if many are. `length` returns the length of the
-/// request.
+/// Counts a call as in flight, and reserves its memory if many calls are in flight. `length` returns the
+/// length of the request.
 pub fn admit_call<'a>(
     host: &'a impl ServiceHost,
     call: &Call,
@@ -408,7 +410,8 @@ pub fn admit_call<'a>(
     let calls = &host.service().calls;
     let is_free = calls.fetch_add(1, Ordering::Relaxed) < MAX_UNRESERVED_CALLS;
     let mut in_flight = InFlight { calls, _memory: Permit::default() };
-    // A long request has its memory already, and the steps of a lock are never refused.
+    // Two kinds of calls need no reservation here. A long request has its memory already. An internal call,
+    // which has no observer of its own, is a step of a lock or an election and is never refused.
     if !is_free && call.memory.is_none() && call.direct_observer().is_some() {
         let mut flow = Flow::of(host, call, key);
         if frees_resources(call.method) {

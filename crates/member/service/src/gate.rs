@@ -18,7 +18,8 @@ use crate::Error;
 pub enum Cause {
     /// The data differs from that of a majority of the voters.
     Differs,
-    /// The cluster has abandoned the history that this process holds.
+    /// The history that this process holds was abandoned, for example because a promoted replica has replaced
+    /// its cluster in a failover.
     Abandoned,
 }
 

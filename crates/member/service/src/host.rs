@@ -32,7 +32,8 @@ pub trait Consensus {
     fn status(&self) -> &RaftStatus;
 
     /// Appends the entry that `encode` makes for a new request ID. The receiver completes when the entry is
-    /// applied here, or has failed.
+    /// applied here, or has failed. `wait` has the conditions under which the wait ends early: by default,
+    /// when the caller is canceled or the request times out.
     ///
     /// Entries that one thread submits without yielding enter the log in that order.
     fn submit_entry(
@@ -49,8 +50,9 @@ pub trait Consensus {
     fn next_leader(&self) -> impl Future<Output = ()> + Send;
 
     /// Makes one attempt, of at most `limit`, to have the leader renew the leases `ids`
-    /// ([`crate::renewals::renew_as_leader`]). `confirms` is a term that this member confirms with its own
-    /// read round, so that the leader needs none. None if the attempt should be retried.
+    /// ([`crate::renewals::renew_as_leader`]). If `confirms` has a Raft term, this member confirms the leader
+    /// of that term with its own read round, so that the leader needs no read round. Returns `None` if the
+    /// attempt should be retried.
     fn renew_at_leader(
         &self,
         ids: &[i64],
@@ -127,7 +129,8 @@ pub trait ServiceHost: Consensus + Clock {
 
     /// Whether `password` matches `hash`. The check must take equally long if there is no hash, so that its
     /// duration does not reveal which users exist. Checks are scheduled fairly between `client` addresses.
-    /// `on_wrong` runs on the checking thread, so that a client cannot avoid it by canceling a slow login.
+    /// `on_wrong` is called if the password does not match. It runs on the checking thread, so that a client
+    /// cannot prevent that call by canceling a slow login.
     fn verify_password(
         &self,
         client: Option<SocketAddr>,
@@ -139,7 +142,7 @@ pub trait ServiceHost: Consensus + Clock {
     /// Fills `bytes` with unpredictable values. Returns false if the source of randomness has failed.
     fn fill_random(&self, bytes: &mut [u8]) -> bool;
 
-    /// Counts a step of a request, and logs it if it was slow.
+    /// Records a finished step of a request in the metrics, and logs the step if it was slow.
     fn observe(&self, _event: &RequestEvent<'_>) {}
 }
 
@@ -180,7 +183,8 @@ pub struct Service {
     /// The number of reads and writes in flight.
     pub(crate) calls: AtomicUsize,
     pub(crate) lease_ids: LeaseIds,
-    /// Renewed leases whose checkpoints wait to be cleared through the log.
+    /// Renewed leases whose checkpoints wait to be cleared through the log. A checkpoint is a lease's
+    /// remaining time as recorded in the log, which a renewal makes obsolete.
     pub(crate) clearings: Clearings,
     /// Renewals that wait to be forwarded to the leader.
     pub(crate) forwarded: ForwardedRenewals,
@@ -193,6 +197,7 @@ pub struct Service {
     /// The clients that renew leases.
     pub renewers: Renewers,
     /// Refuses requests for keys while this process's state is corrupt or abandoned.
+    /// A replica's state is abandoned if its cluster has continued with another history, as after a restore.
     pub gate: KeyGate,
 }
 
@@ -280,7 +285,7 @@ pub enum RequestEvent<'a> {
     },
     /// For the host: keys were selected in the index.
     Selected { is_ok: bool, took: Duration },
-    /// For both: a range has ended.
+    /// For both: a `Range` request has ended.
     Range { request: &'a RangeRequest, steps: ReadSteps, outcome: Result<&'a Selection, &'a Error> },
     /// For both: a read-only transaction has ended.
     ReadTxn { request: &'a TxnRequest, steps: ReadSteps, outcome: Result<&'a Body, &'a Error> },

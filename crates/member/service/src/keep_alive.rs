@@ -1,9 +1,9 @@
 //! `Lease/LeaseKeepAlive`: the renewals of one stream.
 //!
-//! A client renews all of its leases on one stream, which may be a hundred thousand after a pause. So the
-//! requests that have arrived are renewed as a batch, and the next batch does not wait for them. Responses
-//! are in the order of the requests, except for expired leases: such a response waits until the lease is
-//! revoked, without delaying the others.
+//! A client renews all of its leases on one stream, and after a pause a hundred thousand requests may arrive
+//! at once. So the requests that have arrived are renewed as a batch, and the next batch starts before the
+//! previous one has finished. Responses are in the order of the requests, except for expired leases: such a
+//! response waits until the lease is revoked, without delaying the others.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -24,9 +24,10 @@ use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
 /// The most requests in a batch.
 const MAX_BATCH: usize = 1_000;
 
-/// The most batches in flight. Renewals that need a log entry share one across batches. While a long entry is
-/// applied, all batches wait. The limit is high so that requests are still read during that time; unread ones
-/// would also have to wait for the next entry.
+/// The most batches in flight. Some renewals need a log entry, to clear the lease's checkpoint, and all
+/// batches in flight can share one such entry. While the member applies an entry that takes long, all batches
+/// wait. The limit is high so that requests are still read during that time: a request that stays unread
+/// misses the shared entry, and must wait for another one.
 const MAX_BATCHES: usize = 64;
 
 /// Replaces [`MAX_BATCHES`] while the process is close to its memory limit.
@@ -58,12 +59,12 @@ where
         while responses.ready.is_empty() {
             // An idle stream does not keep the memory of its last batch of responses.
             responses.ready.shrink_to(8);
-            let most = if host.service().settings.budget.is_critical() {
+            let max_batches = if host.service().settings.budget.is_critical() {
                 MAX_BATCHES_WHEN_CRITICAL
             } else {
                 MAX_BATCHES
             };
-            let has_room = batches.len() < most && responses.expired.len() < MAX_EXPIRED;
+            let has_room = batches.len() < max_batches && responses.expired.len() < MAX_EXPIRED;
             let retry = async { host.sleep(responses.retry_at.saturating_sub(host.now())).await };
             let step = tokio::select! {
                 biased;
@@ -184,7 +185,8 @@ async fn renew<E>(
     error: Option<E>,
 ) -> RenewedBatch<E> {
     let host = &*host;
-    // The header is made before the renewal, so that the leases exist at its revision.
+    // The header is made before the renewal, so that a renewed lease is known not to have been revoked up to
+    // the header's revision.
     let header = header(host, 0);
     let failed =
         |error| RenewedBatch { header, renewed: Vec::new(), error: Some(KeepAliveError::Renew(error)) };

@@ -62,8 +62,8 @@ pub fn with_header(mut body: Body, header: ResponseHeader) -> Result<Body, Error
 
 /// `KV/Put`.
 pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) -> Result<KvReply, Error> {
-    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key, here and
-    // in the other writes.
+    // kube-apiservers agree on compactions through one key, the compaction counter. For a tenant's user,
+    // `floors::rename` replaces that key by the tenant's own counter, here and in the other writes.
     floors::rename(host, call, &mut request.key, &[]);
     call.record_operation(|| operations::put(&request.key));
     apply::check::put(&request)?;
@@ -73,9 +73,9 @@ pub async fn put(host: &impl ServiceHost, call: &Call, mut request: PutRequest) 
     // The bytes of the stored record that a put with `ignore_value` copies.
     let copied_bytes = cost::kept_by_put(&host.shared().store, &request);
     let permits = flow::admit_write(host, call, &request.key, cost::copy(copied_bytes)).await?;
-    // The wait for the flush follows the wait for the turn, so that only few calls poll for the flush at
-    // once.
-    // Only a large write waits: a long request, which has reserved memory, or a copy of a long value.
+    // A large write waits while the backend's flush is behind. A put is large if its request has reserved
+    // memory, or if it copies a value so long that it needed a turn. This wait follows the wait for the turn,
+    // so that only few calls poll for the flush at once.
     if call.memory.is_some() || copied_bytes > 0 && permits.has_turn() {
         Box::pin(flow::wait_for_flush(host, call)).await;
     }
@@ -116,7 +116,7 @@ pub async fn txn(host: &impl ServiceHost, call: &Call, request: EncodedTxn) -> R
     }
 }
 
-/// `KV/Txn`, for a request that is decoded and needs no further reservation for that.
+/// `KV/Txn`, for a request that is already decoded, so that no memory needs to be reserved for decoding it.
 pub async fn decoded_txn(
     host: &impl ServiceHost,
     call: &Call,
@@ -201,7 +201,8 @@ async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Resul
     if let Some(observer) = call.direct_observer().filter(|observer| observer.is_logged()) {
         observer.details().named = operations::named_by(&request).into();
     }
-    // Renames the compaction counter for a tenant, and finds out whether a range reads at a given revision.
+    // Renames the compaction counter for a tenant. `reads_history` is whether any range names the revision at
+    // which it reads.
     let reads_history = estimate.is_ok() && floors::rename_in_txn(host, call, &mut request);
     let admit = |estimate: Estimate| {
         let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
@@ -236,6 +237,7 @@ async fn check_memory(
     if flow::check_txn(host, estimate, copied_bytes).is_ok() {
         return Ok(estimate);
     }
+    // Permissions are checked first, because a refusal for the size would reveal something about the keys.
     access::allow_before_limit(host, call, &permission::txn(request)).await?;
     let flow = Box::new(Flow::of(host, call, cost::first_key(request)));
     let counted = Box::new((host.shared().store.clone(), request.clone(), call.memory.clone()));
@@ -284,8 +286,8 @@ async fn write_txn(
     let (header, body) = quota::execute_txn(host, call, request).await?;
     let permit = permits.applied();
     let body = match body {
-        // The response to many operations is long without any record, and must keep its memory until it is
-        // sent.
+        // The response to many operations can be large even without records. It is wrapped as a long
+        // response, so that it keeps its permit until it is sent.
         Body::Txn(response) if permit.is_some() && response.encoded_len() > SMALL => {
             Body::Long(Box::new(LongBody { outline: Body::Txn(response), lists: Vec::new() }))
         }
@@ -385,8 +387,8 @@ pub async fn compact(
         if let Some(raise) = cluster.tenancy.raise_floor(&caller.user, request.revision) {
             return Ok(CompactionResponse { header: Some(execute(host, call, raise).await?.0) });
         }
-        // Compactions are no longer deferred, but a floor from that time may still be above the real
-        // compaction.
+        // No floor was raised, so history is not being kept. But the caller may still have a floor from a
+        // time when history was kept, and revisions up to that floor count as compacted.
         if floors::of_user(host, &caller.user).is_some_and(|floor| request.revision <= floor) {
             return Err(Rejection::Compacted.into());
         }

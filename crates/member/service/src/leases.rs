@@ -132,6 +132,7 @@ pub async fn revoke(
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
+    // Only the access log needs the keys that the revocation deletes.
     let is_logged = call.direct_observer().is_some_and(|observer| observer.is_logged());
     let keys = if is_logged { keys_of(&host.shared().lessor, LeaseId(request.id)) } else { Vec::new() };
     let deletion = |key| KeyOperation { deleted: 1, ..KeyOperation::on(OperationKind::Delete, key) };
@@ -168,7 +169,8 @@ pub async fn time_to_live(
     };
     if request.keys {
         reader.check_again(host)?;
-        // The leader may have applied keys that this member has not.
+        // The leader may have listed keys that this member has not applied yet, and that the first permission
+        // check therefore missed.
         reader.may_read(host, &response.keys)?;
     }
     Ok(Listed { response: LeaseTimeToLiveResponse { header: Some(header(host, 0)), ..response }, long })
@@ -314,6 +316,7 @@ pub async fn list(
     _: LeaseLeasesRequest,
 ) -> Result<Listed<LeaseLeasesResponse>, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
+    // Runs a read round, as for a linearizable read of keys.
     crate::consensus::read_keys(host).await?;
     let reader = Reader::of(host, call, &[])?;
     let auth = host.shared().auth.clone();
@@ -338,8 +341,8 @@ pub async fn list(
     Ok(Listed { response: LeaseLeasesResponse { header: Some(header(host, 0)), leases }, long })
 }
 
-/// All leases by their remaining time, or by ID on a follower. Leases that are granted or revoked meanwhile
-/// may be missing.
+/// The IDs of all leases. The leader sorts them by remaining time; a follower knows no deadlines, and sorts
+/// them by ID. Leases that are granted or revoked meanwhile may be missing.
 fn all(lessor: &Mutex<Lessor>) -> Vec<LeaseId> {
     let mut all = Vec::new();
     loop {

@@ -41,7 +41,8 @@
 //!   index without reading them.
 //! - The *lessor* holds the leases, as in etcd. Only the leader's lessor, the *primary*, lets them expire.
 //! - The *auth revision* increases with every change of users or roles.
-//! - A rare future is wrapped in `Box::pin`, so that it does not enlarge the future of every call.
+//! - A future that only a rare path awaits is wrapped in `Box::pin`, so that it does not enlarge the future
+//!   of every call.
 //! - A *shard* is one of the single-threaded runtimes that serve connections.
 //! - The *budget* (crate `admission`) limits the memory of all calls in flight. It also schedules expensive
 //!   work fairly between clients, in *turns*. Work is measured in *keys*: the time to visit one key of the
@@ -56,8 +57,8 @@
 //!
 //! # Which RPCs involve the leader
 //!
-//! A member may be behind, and does not know how far. So it responds alone only if the client accepts stale
-//! data, or queries this member itself.
+//! A member may be behind, and does not know how far. So it responds without the leader only if the client
+//! accepts stale data, or if the request is about this particular member.
 //!
 //! | RPC | served |
 //! |---|---|

@@ -1,7 +1,8 @@
-//! Locks and elections. The owner of the oldest key below a name holds the lock of that name.
+//! Locks and elections. Each client that wants a lock creates a key whose prefix is the lock's name. The
+//! client with the oldest such key holds the lock.
 //!
-//! A lock expires with its lease, even if its holder does not notice. The resource that it protects should
-//! therefore check the revision of the key, which grows with each holder.
+//! A lock expires with its lease, even if its holder does not notice. The resource that the lock protects
+//! should therefore check the revision of the key, which grows with each holder.
 
 pub mod election;
 mod places;
@@ -39,7 +40,8 @@ pub async fn lock(
     request: LockRequest,
 ) -> Result<LockResponse, Error> {
     let memory = flow::admit_waiter(&**host, call)?;
-    // A session makes the lock's requests in the client's name. It grants a lease if the client names none.
+    // A session sends the requests that implement the lock, with the client's permissions. It grants a lease
+    // if the request has none.
     let session = Session::open(host, call)?;
     let lease = session.lease(request.lease).await?;
     let mut waiter = LockWaiter::join(session, memory, &request.name, lease, &Bytes::new()).await?;
@@ -59,7 +61,8 @@ pub async fn unlock(
 
 /// During a shutdown, waits until the keys of this member's waiting locks and campaigns are deleted. Those
 /// calls fail when their watch streams close, and their keys would otherwise acquire the lock without their
-/// clients knowing. Gives up after two election timeouts, as happens without a quorum.
+/// clients knowing. Without a quorum the deletions cannot succeed, so the wait ends after two election
+/// timeouts.
 pub async fn wait_for_releases(host: &impl ServiceHost) {
     let service = host.service();
     if clock::timeout(host, 2 * service.settings.election_timeout, service.places.released()).await.is_none()

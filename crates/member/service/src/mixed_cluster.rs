@@ -6,18 +6,19 @@
 //! are proposed. A cluster without etcd runs none of these checks. Another client's request can still come
 //! between a check and its entry.
 //!
-//! `docs/reference/clusters.md` lists the bugs that patch releases have fixed. These remain:
+//! `docs/reference/clusters.md` lists the bugs that etcd's patch releases have fixed. The table has the bugs
+//! that no patch release fixes:
 //!
 //! | etcd | what it does | Cairn |
 //! |---|---|---|
 //! | 3.5, 3.6 | checks the reads of a transaction only at the member that received it | checks them before the log |
 //! | 3.5, 3.6 | accepts names of users and roles that are not UTF-8, with which 3.7 cannot start | stores them, but refuses to use or change them |
-//! | 3.5 | accepts writes once either of `NOSPACE` and `CORRUPT` is disarmed | does not imitate that |
-//! | 3.5 | stops at an alarm of an unknown type | refuses the alarm |
-//! | all | denies a range that ends before its key to some users with several permissions | denies such a transaction too |
-//! | all | reorders the permissions of a role with more than 12 (6 before Go 1.19), so a grant can add one instead of replacing it | revokes the old one first, which can cancel a watch |
-//! | all | stops at the update of a member to a peer URL that is no URL | refuses the update |
-//! | all | stops at a transaction that deletes an open range, and puts one of its keys with `ignore_value` | rejects it before the log |
+//! | 3.5 | with both alarms `NOSPACE` and `CORRUPT` raised, accepts writes as soon as one of them is disarmed | does not imitate that |
+//! | 3.5 | crashes at an alarm of an unknown type | refuses the alarm |
+//! | all | can deny a range whose end is less than its start, if the user has several permissions | denies a transaction with such a range too |
+//! | all | reorders a role's permissions if there are more than 12 (6 before Go 1.19), so a grant can add a second permission for a range instead of replacing the first | revokes the old permission first, which can cancel a watch |
+//! | all | crashes at the update of a member to a peer URL that is no URL | refuses the update |
+//! | all | crashes at a transaction that deletes a range without an end, and puts one of its keys with `ignore_value` | rejects it before the log |
 
 use std::sync::Arc;
 
@@ -74,6 +75,8 @@ pub(crate) async fn check_txn(
         }
     }
     let needs = permission::txn(request);
+    // The permissions are checked before the stored keys are, so that an error reveals nothing about keys
+    // that the caller may not access.
     access::allow_before_limit(host, call, &needs).await?;
     let caller = access::caller(host, call)?;
     // For a range whose end is less than its start, etcd's permission lookup can fail if the user has several

@@ -15,7 +15,7 @@ pub struct KeyOperation {
     pub key: Bytes,
     /// The end of the range, as in a request; empty for a single key.
     pub range_end: Bytes,
-    /// How many keys a deletion has found.
+    /// How many keys a deletion has removed.
     pub deleted: i64,
     /// The revision at which the operation took effect, or 0 if that is the revision of the call's response.
     /// It is set for locks, whose calls write several times.
@@ -104,7 +104,8 @@ impl TxnOperations {
         Self { success: branch(&txn.success), failure: branch(&txn.failure) }
     }
 
-    /// The operations that were executed, each with its bytes; all of them if there is no `body`.
+    /// The operations that were executed, each with its bytes. `body` is the result of applying the
+    /// transaction. Without it, the operations of both branches are returned.
     pub(crate) fn of_body(self, body: Option<&Body>) -> Vec<KeyOperation> {
         let response = body.and_then(|body| match body.outline() {
             Body::Txn(response) => Some(response),
@@ -122,7 +123,8 @@ impl TxnOperations {
         operations
     }
 
-    /// As [`TxnOperations::of_body`], for a response that has its records.
+    /// Appends to `into` the operations that `txn_response` shows as executed, or those of both branches if
+    /// there is no response. The returned bytes of an operation are those of the records in `txn_response`.
     pub(crate) fn executed(self, txn_response: Option<&TxnResponse>, into: &mut Vec<KeyOperation>) {
         let Some(txn_response) = txn_response else {
             for operation in self.success.into_iter().chain(self.failure) {

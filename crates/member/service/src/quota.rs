@@ -64,8 +64,10 @@ pub(crate) async fn check(host: &impl ServiceHost, cost: u64) -> Result<(), Erro
     Err(Etcd::NoSpace.into())
 }
 
-/// Removes kept history until `cost` bytes fit. False if they do not fit without it either. The write waits
-/// meanwhile, which happens only if writes have outrun `controllers/compaction/kept_history.rs`.
+/// Removes kept history (the versions that `--keep-history` retains) until `cost` bytes fit. Returns false if
+/// they do not fit even after all of it is removed. The client's write waits meanwhile. This is needed only
+/// if writes have outrun the background task that trims kept history
+/// (`controllers/compaction/kept_history.rs`).
 async fn make_room(host: &impl ServiceHost, cost: u64) -> Result<bool, Error> {
     let store = &host.shared().store;
     // Floors exist while history is kept for longer than clients have requested.
@@ -123,12 +125,13 @@ async fn execute_despite_alarm(
     let mut clear = Vec::new();
     let mut raise = Vec::new();
     for id in alarmed(host) {
-        // If one of these fails, the write is refused, or the next write raises the alarm again.
+        // Errors of these proposals are ignored. If the alarm is not cleared, the write is refused. If it is
+        // not raised again, the next write raises it.
         clear.push(propose_anonymously(host, alarm(id, AlarmAction::Deactivate)));
         raise.push(propose_anonymously(host, alarm(id, AlarmAction::Activate)));
     }
     // Each proposal is submitted when it is first polled, so the entries enter the log in this order: clear,
-    // write, raise. Nothing of this thread comes between them.
+    // write, raise. No other proposal from this thread comes between them.
     let ((_, outcome), _) = join(join(join_all(clear), execute(host, call, request)), join_all(raise)).await;
     outcome
 }

@@ -93,14 +93,17 @@ async fn run_steps(
         // Runs a read round only if this member has not applied the requested revision yet.
         crate::consensus::reach_revision(host, request.revision).await?;
     } else if !planted::is("range-without-round") {
+        // Runs the read round. Its end time is recorded in `steps` even if it has failed.
         let agreed = crate::consensus::read_keys(host).await;
         *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
         agreed?;
     }
-    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key.
+    // kube-apiserver coordinates its compactions through one fixed key. If a tenant's user reads that key,
+    // the request is redirected to the tenant's own copy of it.
     let renamed = floors::alias(host, call, &request.key, &request.range_end)
         .map(|key| Box::new(RangeRequest { key, ..request.clone() }));
     let request = renamed.as_deref().unwrap_or(request);
+    // Checks the caller's permission. `reader` repeats the check after the selection.
     let reader = Reader::of(host, call, &[permission::range(request)])?;
     floors::check_range(host, call, request)?;
     steps.permitted = host.now();
@@ -110,8 +113,8 @@ async fn run_steps(
     Ok(selection)
 }
 
-/// Starts `KV/RangeStream`. The transport then calls [`select`] for each chunk, and checks the returned
-/// caller again.
+/// Starts `KV/RangeStream`. The transport then calls [`select`] for each chunk, and uses the returned
+/// [`LongCall`] to check the caller's permission again.
 pub async fn begin_stream(
     host: &impl ServiceHost,
     call: &Call,
@@ -148,7 +151,9 @@ pub async fn select(
             let flow = Box::new(flow());
             flow.pace(cost.keys).await;
         }
-        // A selection reads rows, and so can miss the caches, only if it sorts by value.
+        // `choose` runs the selection on this thread, from the caches. After a cache miss it calls `repeat`,
+        // which runs the selection on a thread that may wait for the disk. Only a selection that sorts by
+        // value reads stored records, and so can miss.
         let repeat = |query| {
             let store = store.clone();
             flow().read_disk(cost.bytes, query, move |query| store.select(query))

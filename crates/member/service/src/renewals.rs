@@ -37,7 +37,8 @@ pub(crate) const EXPIRED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// for a few milliseconds.
 const CLEARINGS_PER_ENTRY: usize = 10_000;
 
-/// The maximum encoded size of one cleared checkpoint. It keeps an entry within `--max-request-bytes`.
+/// The most bytes that the clearing of one checkpoint adds to an entry. It is used to keep the entry within
+/// `--max-request-bytes`.
 const CLEARING_BYTES: usize = 32;
 
 /// The result of the renewal of one lease.
@@ -104,8 +105,8 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
 ///
-/// `confirms` is a term that the forwarding member confirms with a read round of its own. If that is the
-/// current term, a lease that exists here is renewed without another round.
+/// A member that forwards renewals can run the read round itself. `confirms` is then the term that its round
+/// confirms. If that term is the current one, a lease that exists here is renewed without another round.
 pub async fn renew_as_leader(
     host: &impl ServiceHost,
     ids: &[i64],
@@ -122,22 +123,23 @@ pub async fn renew_as_leader(
     // The positions in `ids` of the leases that have no result yet.
     let mut waiting: Vec<usize> = (0..ids.len()).collect();
     while !waiting.is_empty() {
-        // A leader that does not know that it is deposed would promise time that its successor does not give.
-        // So each renewal needs a read round that starts after it, which also ensures that the lease's grant
-        // is applied. The renewal is bound to the term from before the round.
+        // A leader that does not know that it is deposed would acknowledge a renewal that the new leader does
+        // not honor. So each renewal needs a read round that starts after the request has arrived. The round
+        // also ensures that the lease's grant is applied. `primary_term` is read before the round, and the
+        // renewal succeeds only if the lessor is still the primary in that term.
         let primary_term = lessor.lock().primary_term();
         let is_confirmed = confirms.take() == Some(host.status().term());
         // Planted: renew-without-round.
         if primary_term.is_none() || !(is_confirmed || planted::is("renew-without-round")) {
             host.read_index().await?;
         }
-        // The promoted replica measures the time of leases now.
+        // After a handover, the promoted replica decides when leases expire, so this member renews none.
         if crate::consensus::has_handed_over(host) {
             return Err(LeaseError::NotPrimary);
         }
         let Some(primary_term) = primary_term else {
-            // This member was not the primary before the round. If it was just elected, it is now: the round
-            // waits for the first entry of the term, which also makes the lessor the primary.
+            // This member was not the primary before the round. If it was just elected, it is the primary
+            // now: the round waits for the first entry of the term, which also makes the lessor the primary.
             match lessor.lock().is_primary() {
                 true => continue,
                 false => return Err(LeaseError::NotPrimary),

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::CallObserver;
 
-/// How many leases are remembered. When the map is full it is cleared, and the leases in use return with
-/// their next renewal.
+/// How many leases are remembered. When the map is full it is cleared, and each lease in use is recorded
+/// again at its next renewal.
 const MAX_LEASES: usize = 30_000;
 
 /// The most characters of a user name that are remembered.
@@ -32,7 +32,7 @@ impl Renewers {
         known.extend(leases.iter().map(|&lease| (lease, (user.clone(), address))));
     }
 
-    /// The clients of those `leases` that were renewed through this member.
+    /// The client that last renewed each of `leases`. Leases without a remembered renewal are left out.
     pub fn of(&self, leases: &[i64]) -> BTreeMap<i64, Author> {
         let known = self.0.lock();
         let author = |lease: &i64| {

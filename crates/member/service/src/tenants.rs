@@ -10,12 +10,12 @@
 //! | size after the write | accepted |
 //! |---|---|
 //! | up to the quota | all writes |
-//! | up to the ceiling | those that add at most `SMALL_GROWTH`, and no key but a `SMALL_LEASED_KEY` |
-//! | up to twice the ceiling | those that add at most `DELETION_MARK`, and no key |
-//! | any | those that make nothing larger |
+//! | up to the ceiling | writes that add at most `SMALL_GROWTH` bytes, and create only small leased keys |
+//! | up to twice the ceiling | writes that add at most `DELETION_MARK` bytes, and create no key |
+//! | any | writes that make no record larger |
 //!
-//! Measuring a tenant's size costs a tenth of a put. So a tenant is measured again only when the writes since
-//! its last measurement, to any keys, could have filled its quota.
+//! Measuring a tenant's size costs a tenth of a put. So the process only counts the growth of the whole
+//! store, and measures a tenant again once the growth since its last measurement could have filled its quota.
 
 mod throttle;
 
@@ -48,12 +48,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const SMALL_GROWTH: u64 = 1_024;
 
 /// The bytes that a write may add to a tenant above its ceiling. Kubernetes needs about a hundred bytes to
-/// mark an object as deleted. This room is separate, so that the updates of its controllers cannot use it up.
+/// mark an object as deleted. The room above the ceiling is reserved for such writes, so that the larger
+/// updates of Kubernetes' controllers cannot use it up.
 const DELETION_MARK: u64 = 256;
 
 /// A new key with a lease counts as small growth if its key and value have at most this many bytes. Such a
-/// key is a lock, or the address that kube-apiserver publishes at its start, without which no controller
-/// could reach it to delete objects. Kubernetes events also have leases, but are longer.
+/// key is typically a lock, or the address that kube-apiserver publishes at its start. Without that address,
+/// no controller could reach kube-apiserver to delete objects. Kubernetes events also have leases, but are
+/// longer.
 const SMALL_LEASED_KEY: usize = 256;
 
 /// What this process counts for each tenant.
@@ -69,7 +71,8 @@ struct Metered {
 
 #[derive(Default)]
 struct Meter {
-    /// The tenant is within its quota at least until [`Shared::growth`] reaches this.
+    /// The tenant is within its quota at least until [`Shared::growth`] reaches this value. That counter is
+    /// an upper bound for the bytes that all applied writes have added to the store.
     safe_until: AtomicU64,
     /// An upper bound for the bytes that the writes in flight add to the tenant's size.
     in_flight: AtomicU64,
@@ -78,8 +81,9 @@ struct Meter {
     writing: AtomicU64,
     /// The tenant's recent writes, for the limits on its write rate and on space.
     throttle: Throttle,
-    /// The number of writes that were delayed. `refusals` counts those that were refused.
+    /// The number of writes that were delayed.
     delays: AtomicU64,
+    /// The number of writes that were refused.
     refusals: AtomicU64,
 }
 
@@ -169,12 +173,13 @@ pub(crate) async fn admit(
     Box::pin(admit_later(host, call, write)).await
 }
 
-/// Whether removing kept history would free space. In that case the history is removed, and no tenant is
-/// refused for lack of space.
+/// Whether the store has *kept history*: versions that clients have compacted, but that are still retained.
+/// If so, `admit_later` removes that history before it refuses a write for lack of space.
 fn has_kept_history(shared: &Shared) -> bool {
     shared.cluster.read(|cluster| cluster.tenancy.highest_floor()) > shared.store.compact_revision()
 }
 
+/// The slow path of [`admit`], after a first attempt has hit a limit.
 async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> Result<Reservation, Error> {
     let needs = match write {
         Write::Put(put) => permission::put(put),
@@ -226,10 +231,12 @@ fn reserve(
 ) -> Result<Reservation, (Limit, Arc<Meter>)> {
     let shared = host.shared();
     let mut reservation = Reservation::default();
-    // Write rates do not apply to `cairn undo`, which must not stop halfway.
+    // Write rates do not apply to `cairn undo`, which must not stop halfway. Its calls are recognized by
+    // their access to the kept history.
     let ignores_rates = floors::may_read_kept_history(host, call);
     let Some(metered) = host.service().meters.current(shared) else { return Ok(reservation) };
-    // The position of each tenant of the write, and the most that the write can add to it.
+    // For each tenant that the write affects: its index in `metered.tenants`, and the most bytes that the
+    // write can add to it. `RECORD_NUMBERS` is the most bytes that a record has besides its key and value.
     let mut costs: SmallVec<[(usize, u64); 2]> = SmallVec::new();
     write.visit_puts(&mut |put| {
         let most = (put.key.len() + put.value.len()) as u64 + RECORD_NUMBERS;
@@ -317,7 +324,8 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
     else {
         return Vec::new();
     };
-    // While kept history can be removed, a delay of up to `LONGEST_WAIT` is waived, so it is no shortage.
+    // While kept history can be removed, `reserve` waives a delay for space of up to `LONGEST_WAIT`. A tenant
+    // is reported as short of space only if its delay exceeds the waived time.
     let waived = if has_kept_history(shared) { LONGEST_WAIT } else { Duration::ZERO };
     let described = tenants.iter().zip(meters).map(|(tenant, meter)| {
         let sizes = shared.store.sizes(&KeyRange::prefix(&tenant.prefix));
@@ -341,7 +349,8 @@ pub fn list(host: &impl ServiceHost) -> Vec<api::cairnpb::Tenant> {
 
 /// The size and the quota of the caller's tenant, if it has one.
 pub fn usage_of_caller(host: &impl ServiceHost, call: &Call) -> Option<(u64, u64)> {
-    // Compactions are deferred whenever a tenant has a user. Otherwise the caller need not be identified.
+    // A shortcut: `defers_compaction` is true whenever any tenant has a user. If it is false, the caller
+    // cannot have a tenant, and need not be identified.
     let cluster = Some(host.shared().cluster.get()).filter(|cluster| cluster.tenancy.defers_compaction())?;
     let tenant = cluster.tenancy.tenants().of_user(&access::caller(host, call).ok()?.user)?;
     Some((host.shared().store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes, tenant.quota))

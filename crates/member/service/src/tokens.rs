@@ -66,8 +66,8 @@ impl AuthToken {
         match self {
             // A simple token contains the index of the entry that created it, or the index before that.
             Self::Simple => {
-                let is_late = SimpleTokens::index_of(token).is_some_and(|index| index >= applied);
-                is_late && auth.caller_of_token(token, now).is_none()
+                let may_be_unapplied = SimpleTokens::index_of(token).is_some_and(|index| index >= applied);
+                may_be_unapplied && auth.caller_of_token(token, now).is_none()
             }
             Self::Jwt(_) => Jwt::revision_of(token).is_some_and(|revision| revision > auth.revision()),
             Self::None => false,
@@ -83,7 +83,8 @@ impl AuthToken {
         }
     }
 
-    /// The random part of a new simple token; empty for other types. None if `fill` has no random numbers.
+    /// The random part of a new simple token; empty for other types. `fill` fills a buffer with random bytes.
+    /// If it fails, by returning false, the result is `None`.
     pub(crate) fn letters(&self, fill: impl Fn(&mut [u8]) -> bool) -> Option<String> {
         match self {
             Self::Simple => random_letters(fill),
@@ -91,7 +92,8 @@ impl AuthToken {
         }
     }
 
-    /// The token to return. `simple` is the simple token that the log has accepted.
+    /// The token for a user who has logged in at the auth revision `revision`. `simple` is the token that the
+    /// login's Raft entry has created, which only the type `Simple` uses.
     pub(crate) fn token(&self, user: &str, revision: u64, simple: String) -> Result<String, Error> {
         match self {
             Self::Simple => Ok(simple),

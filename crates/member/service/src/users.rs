@@ -1,8 +1,8 @@
 //! The Auth service: users, roles, permissions and logins.
 //!
 //! As in etcd, everything goes through the log, reads included, and permissions are checked when the entry is
-//! applied. Passwords are hashed and the letters of a simple token are generated before the proposal. No
-//! password enters the Raft log or the server log.
+//! applied. Passwords are hashed and the random letters of a simple (not JWT) token are generated before the
+//! proposal. No password enters the Raft log or the server log.
 
 use api::authpb::permission::Type;
 use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader};
@@ -74,7 +74,8 @@ fn check_new_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES { Err(Error::NameTooLong(name.len())) } else { Ok(()) }
 }
 
-/// Removes a password from a request, and returns its hash as the log stores it.
+/// Removes a password from a request, and returns its hash as the log stores it. If `current` is already a
+/// hash of this password with the configured cost, that hash is reused.
 async fn hash(
     host: &impl ServiceHost,
     call: &Call,
@@ -137,9 +138,10 @@ pub async fn role_add(
 /// a new one. So an old permission for the same range could remain. If that one permits more than the new
 /// one, an extra entry revokes it right before the grant.
 ///
-/// A revocation is avoided where possible, because watches can be canceled between the two entries. But it is
-/// also needed if another member may hold the role's permissions in a different order. That is possible for
-/// any role while a member runs etcd, and for a large role in every cluster.
+/// A revocation is avoided where possible, because the role lacks the permission between the two entries,
+/// which can cancel watches. But a revocation is also needed if another member may hold the role's
+/// permissions in a different order. That is possible for any role while a member runs etcd, and for a large
+/// role in every cluster.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,

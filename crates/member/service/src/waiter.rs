@@ -1,5 +1,5 @@
-//! The handles with which a task waits in a shard for a proposal or a read round, and the link by which work
-//! that outlives its caller learns that the caller has canceled.
+//! [`TaskWaiter`] lets a task wait in a shard for a proposal or a read round. Some work continues in a task
+//! of its own after its caller was canceled, and [`CallerLink`] tells that work of the cancellation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +14,7 @@ pub struct CallerLink(Arc<Link>);
 #[derive(Default)]
 struct Link {
     is_abandoned: AtomicBool,
+    /// Notified when the leader that had the work's proposal is lost, so that the outcome is unknown.
     lost: Notify,
 }
 
@@ -44,9 +45,11 @@ impl CallerLink {
     }
 }
 
-/// When a task stops waiting. By default it stops when its caller is canceled, or at the request timeout.
+/// The conditions under which a task stops waiting. By default it stops when its caller is canceled, or at
+/// the request timeout.
 #[derive(Default)]
 pub struct Wait {
+    /// The link to the caller, if the task continues after the caller is canceled.
     pub(crate) caller: Option<CallerLink>,
     pub(crate) ignores_timeout: bool,
 }

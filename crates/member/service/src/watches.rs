@@ -17,7 +17,7 @@ pub trait HubStream {
     fn lock(&self) -> impl Sized {}
 
     /// Makes this user the owner of the stream's watchers, which are canceled when the user may no longer
-    /// read their keys. Returns the keys that it may read.
+    /// read their keys. Returns the keys that the user may read.
     fn set_user(&self, identity: Identity) -> Readable;
 
     /// Calls `f` with the hub, the stream's ID and the current revision.
@@ -39,7 +39,8 @@ pub fn create(
     let user = identity.as_ref().map_or("", Identity::user);
     // For this user, the history below its floor counts as compacted.
     let floor = (request.start_revision > 0).then(|| floors::of_user(host, user)).flatten();
-    // For a tenant's user, kube-apiserver's compaction counter is replaced by the tenant's own key.
+    // kube-apiserver coordinates its compactions through one fixed key. Each tenant has its own copy of that
+    // key, so if a tenant's user watches the fixed key, the watch is redirected to the copy.
     let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
         .map(|key| WatchCreateRequest { key, ..request.clone() });
     let request = renamed.as_ref().unwrap_or(request);

@@ -13,13 +13,14 @@ use crate::endpoints;
 /// The header in which a browser states how the page's origin is related to the server's.
 pub(crate) const FETCH_SITE: &str = "sec-fetch-site";
 
-/// The names of a flag's list, which may include `*`.
+/// The origins in `--cors`, or the host names in `--host-whitelist`. Either list may include the wildcard
+/// `*`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<String>")]
 pub struct Names(BTreeSet<String>);
 
 impl Names {
-    /// Collects the names of a flag's list.
+    /// Collects the origins or host names that a flag lists.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         Self(names.into_iter().collect())
     }
@@ -63,8 +64,8 @@ pub(crate) fn is_from_browser(request: &Request<()>) -> bool {
     request.headers().contains_key(ORIGIN) || request.headers().contains_key(FETCH_SITE)
 }
 
-/// Whether a header shows that the certificate of the connection belongs to a proxy. Not every proxy adds
-/// one.
+/// Whether the request has a header that proxies add. The connection's client certificate then belongs to the
+/// proxy, and not to the user. Not every proxy adds such a header.
 pub(crate) fn has_proxy_header(request: &Request<()>) -> bool {
     let mut names = request.headers().keys().map(http::HeaderName::as_str);
     names.any(|name| matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-"))

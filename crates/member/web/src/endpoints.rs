@@ -132,8 +132,8 @@ async fn health_response(member: &Arc<Member>, query: &str) -> Response<Bytes> {
     error(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
-/// The response of `/livez`, `/readyz` and the checks below them. It is `ok`, and has a line for each check
-/// if one has failed or the query has `verbose`.
+/// The response of `/livez`, `/readyz` and the checks below them. If a check has failed, it is an error with
+/// a line for each check. Otherwise it is `ok`, preceded by these lines if the query has `verbose`.
 fn probe_response(path: &str, probe_result: ProbeResult, query: &str) -> Response<Bytes> {
     if !probe_result.is_good {
         tracing::error!(path, reason = probe_result.lines, "Health check error");

@@ -17,8 +17,8 @@ use tokio::net::TcpListener;
 /// The longest request body, which is more than any action of a failpoint needs.
 const MAX_BODY: usize = 64 << 10;
 
-/// Serves failpoints until the process exits, and returns the address. It has its own thread, since a
-/// failpoint may block all others.
+/// Starts an HTTP server for failpoints, which runs until the process exits, and returns its bound address.
+/// The server has its own thread, since a failpoint may block all other threads.
 ///
 /// # Errors
 /// The address is invalid or taken.

@@ -106,7 +106,7 @@ impl MemberHandler {
             && request.uri().path().starts_with(console::api::PREFIX)
         {
             let config = self.0.member.config();
-            // While there is no leader, these are the IDs of the disconnected members.
+            // `outage` has the IDs of the disconnected members while there is no leader.
             let outage = console::api::outage(&self.0.member);
             let context = console::api::Context {
                 writes: self.0.console_writes,
@@ -117,8 +117,9 @@ impl MemberHandler {
                 outage: outage.as_deref(),
             };
             // These responses get no CORS headers, because no other origin may call the console's API.
-            // `translate` either responds itself, or rewrites the request for the gateway. The entries of the
-            // change log then get their undo commands.
+            // `translate` either responds itself, or rewrites the request for the gateway. If the console has
+            // requested the list of recent changes, `with_commands` adds to each change the command that
+            // undoes it.
             return match console::api::translate(request, context) {
                 Some(response) => response.map(|text| Body::new(Full::new(text))),
                 None if console::api::is_for_log(request) => {
@@ -170,7 +171,7 @@ impl MemberHandler {
 
     /// Refuses an API request from a web page that is not admitted, and logs the page's origin. For preflight
     /// requests and for paths outside the API, the origin is logged but the request is served, since it
-    /// changes nothing. It gets a response, which the browser hides from the page.
+    /// changes nothing. The browser then hides the response from the page.
     fn refuse_foreign_origin(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let path = request.uri().path();
         let is_api = path.starts_with(json::PREFIX) || path.starts_with(console::api::PREFIX);
@@ -225,7 +226,7 @@ impl MemberHandler {
     }
 
     /// Refuses a JSON request that has no token, but a certificate that names a user. The gateway would
-    /// ignore that name, because users outside `--json-cert-users` need a token.
+    /// ignore that name, because a request needs a token unless `is_certificate_login` accepts it.
     fn refuse_common_name(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
         let path = request.uri().path();

@@ -20,8 +20,8 @@ impl Health {
     }
 }
 
-/// Checks for alarms that are not excluded, for a leader, and that a read succeeds. With `serializable` the
-/// leader is not checked, and the read is local.
+/// A member is healthy if it has no alarm besides the `excluded` ones, knows a leader, and can read. With
+/// `serializable` the leader is not checked, and the read is local.
 pub(crate) async fn check(member: &Arc<Member>, excluded: &[String], serializable: bool) -> Health {
     let reason = match alarm(member, excluded) {
         Some(reason) => reason.to_owned(),
@@ -58,7 +58,7 @@ fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
 /// Reads one key, serializable or linearizable.
 pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(), String> {
     if !serializable {
-        // The gate has a reason while it refuses requests. That fails only linearizable checks: liveness
+        // `reason` is `Some` while the gate refuses requests. Only linearizable checks fail then. Liveness
         // probes read serializably, and failing them would cause a restart, which does not open the gate.
         if let Some(reason) = member.gate().reason() {
             return Err(reason);
@@ -74,7 +74,8 @@ pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(),
             .linearize()
             .await
             .map_err(|error| server::replica_lag_reason(member).unwrap_or_else(|| error.to_string()))?;
-        // The cluster is fenced: it refuses writes, because a promoted replica replaces it.
+        // A cluster has a successor once a replica was promoted to a new cluster that replaces it. The old
+        // cluster is then *fenced*: it refuses writes.
         if member.cluster().lineage.successor().is_some() {
             return Err(apply::Rejection::Fenced.to_string());
         }

@@ -26,7 +26,7 @@ pub struct Listeners {
     pub peer: Vec<Listener>,
 }
 
-/// The settings of a member's ports. Each field has the name of its flag.
+/// The settings of a member's ports. They are deserialized from the names of their flags.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Settings {
     /// The settings of HTTP/2.
@@ -103,8 +103,9 @@ impl MemberPorts {
     }
 
     /// Serves the ports on runtime thread `shard`. Only the first thread accepts connections: at once on the
-    /// peer and metrics ports, and on the client ports once the member is ready. Its future completes when
-    /// the member has stopped and all connections have closed. On other threads the future completes at once.
+    /// peer and metrics ports, and on the client ports once the member is ready. On the first thread, the
+    /// returned future completes when the member has stopped and all connections have closed. On other
+    /// threads the future completes at once.
     pub fn serve(self, shard: usize) -> Serving {
         Box::pin(self.serve_shard(shard))
     }
@@ -127,8 +128,9 @@ impl MemberPorts {
             self.accept(&queue_sender, Port { listener, protocols: Protocols::Http, handler }, false);
         }
         tokio::spawn(self.clone().accept_clients(queue_sender, listeners.client, listeners.http));
-        // Wait until all connections have closed, or until the process stops to change its role. Its open
-        // requests wait for the old cluster then, and would never finish.
+        // Wait until all connections have closed. If the process stops in order to change its role between
+        // member and replica, its open requests are abandoned instead: they wait for the old cluster, and
+        // would never finish.
         tokio::select! {
             biased;
             () = self.0.connections.serve(queue) => {}
@@ -195,7 +197,8 @@ impl MemberPorts {
     }
 }
 
-/// Logs why clients are not accepted yet, whenever that changes. `cairn status` shows the last line.
+/// Logs why clients are not accepted yet, whenever that changes. `cairn status` shows the most recently
+/// logged reason.
 async fn log_wait(member: &Member) -> Infallible {
     let mut logged = String::new();
     loop {

@@ -1,8 +1,8 @@
 //! Decides which web pages may use the API.
 //!
 //! Any page can make its visitor's browser send a POST request to this port, or open a WebSocket. The browser
-//! asks no permission for either, and presents its client certificate, so the member has to refuse them:
-//! [`Origins::admit`].
+//! asks no permission for either, and presents its client certificate, so the member itself has to refuse
+//! such requests: see [`Origins::admit`].
 //!
 //! A page can also point its own host name to this machine (DNS rebinding). Its requests then count as
 //! same-origin, and only the unknown host name reveals them.
@@ -110,7 +110,8 @@ impl Origins {
     }
 
     /// Decides whether a request may use the JSON API, directly or as the console. `is_auth_enabled` is true
-    /// if authentication is enabled. DNS rebinding is then not checked, because such a page has no token.
+    /// if authentication is enabled. DNS rebinding is then not checked, because an attacker's page has no
+    /// auth token.
     pub(crate) fn admit(
         &self,
         request: &Request<()>,
@@ -155,8 +156,9 @@ impl Origins {
         }
         let is_own = match site {
             Some(site) => site == "same-origin",
-            // A proxy may have replaced the host. The console's API requires a header that only its own
-            // origin can send.
+            // Without `Sec-Fetch-Site`, the origin must match `Host`, and an HTTP page does not match a TLS
+            // connection. But a proxy may have replaced `Host`, so the console's API is admitted anyway: it
+            // requires a header that only a page of its own origin can send.
             None => is_console || is_same && (scheme == "https" || !client.is_secure),
         };
         if is_own {
@@ -183,10 +185,10 @@ impl Origins {
         }
     }
 
-    /// Whether a browser has reached a port of this member under a name that an attacker may own. An IP
-    /// address or a name without a dot cannot be owned. A port that equals a client port modulo 10,000, such
-    /// as 12379, counts as a forwarded port of the member. Any other port counts as a proxy's, and is not
-    /// checked.
+    /// Whether a browser has reached a port of this member under a name that an attacker may own. An attacker
+    /// cannot own an IP address or a name without a dot. The member's ports are its client ports, and the
+    /// ports that equal one of those modulo 10,000, such as 12379, which are taken to be forwarded. Any other
+    /// port is taken to be a proxy's, and the name is then not checked.
     fn may_be_rebound(&self, host: &str) -> bool {
         let name = host_name(host).to_ascii_lowercase();
         let port = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(80);
@@ -198,8 +200,9 @@ impl Origins {
             && !self.hosts.has(&name)
     }
 
-    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` and `null` admit any
-    /// site, so they do not cover a browser with a certificate.
+    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. The entries `*` and `null`
+    /// would let any site use the browser's client certificate, so they do not apply to a browser that
+    /// presents one.
     fn allowed_origin(&self, request: &Request<()>, client: &Client) -> Option<HeaderValue> {
         let has_certificate = || client.common_name.is_some() && !access::has_proxy_header(request);
         if self.cors_origins.has("*") {

@@ -1,8 +1,8 @@
 //! The probes for containers: `/livez` checks that this process works, `/readyz` that the member can serve
 //! all requests.
 //!
-//! A probe is a list of checks. Each has a path of its own below the probe's, and `?exclude=` leaves it out.
-//! Names and texts are etcd's.
+//! A probe is a list of checks. Each check also has a path of its own, such as `/readyz/non_learner`, and
+//! `?exclude=NAME` leaves a check out of its probe. Names and texts are etcd's.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use server::Member;
 
 use crate::health;
 
-/// One check of a probe.
+/// One check of a probe. Despite the type's name, a whole probe is a list of these values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     /// There is no alarm CORRUPT.
@@ -134,7 +134,8 @@ pub(crate) async fn run(
     }
     let includes = |check: &str| selection.checks == READY && !excluded.iter().any(|name| name == check);
     // The full `/readyz` has two more checks, which etcd lacks. The first fails if the certificate revocation
-    // list has never been readable, because every client is then rejected.
+    // list has never been readable, because every client is then rejected. The second only reports the state
+    // of the backups.
     if includes("revocation_list")
         && let Some(why) = server::unread_revocation_list(member).await
     {

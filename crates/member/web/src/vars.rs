@@ -29,7 +29,7 @@ struct Raft {
     #[serde(rename = "raftState")]
     role: String,
     applied: u64,
-    /// The leader's progress of the other members.
+    /// On the leader, the replication progress of each other member.
     progress: BTreeMap<String, Progress>,
     leadtransferee: String,
 }

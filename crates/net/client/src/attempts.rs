@@ -19,7 +19,7 @@ use tonic::{Code, ConnectError, Status};
 use crate::connection::Connection;
 use crate::{Client, Error, FailedAttempt, rpc_message};
 
-/// The most attempts for a call.
+/// The maximum number of attempts for a call.
 pub(crate) const ATTEMPTS: usize = 100;
 /// The pause between rounds of attempts. A round has as many attempts as a majority has endpoints: two, if
 /// there are three endpoints.
@@ -28,7 +28,7 @@ const BACKOFF: Duration = Duration::from_millis(25);
 /// a login.
 const STREAM_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often a request with an unknown outcome is sent again.
+/// How many times a request with an unknown outcome may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
     /// The request must not be executed twice.
@@ -53,6 +53,7 @@ pub(crate) struct Attempts {
     client: Client,
     method: Method,
     repeat: Repeat,
+    /// The deadline of the whole call, if it has one.
     until: Option<Instant>,
     /// Whether a proxy forwards the call for its own client. That client gets an error if there is no
     /// connection within `dial_timeout`.
@@ -109,8 +110,8 @@ impl Attempts {
         mut attempt: impl FnMut(Connection) -> F,
     ) -> Result<T, Error> {
         let mut running = FuturesUnordered::new();
-        // The newest attempt, while it is within `patience`: when that time ends, and the attempt's
-        // connection.
+        // The time at which the newest attempt's `patience` ends, and that attempt's connection. `None` once
+        // that attempt has failed or the time has passed, so that the next attempt can begin.
         let mut newest = None;
         loop {
             if let Some(connection) = connection.take() {
@@ -202,7 +203,8 @@ impl Attempts {
             connection.retire();
         }
         let endpoints = self.client.pool().names().len();
-        // A member adds the reason header only to a write that had no effect.
+        // If a member fails a write that has certainly had no effect, it explains why in this header. No
+        // other response has the header.
         let reason = status.metadata().get(api::error::REASON_HEADER);
         // If a member has declined the request without processing it, only another endpoint can help.
         let is_declined =
@@ -211,8 +213,8 @@ impl Attempts {
         // A proxy passes the status on unchanged, since its clients need etcd's text.
         let reason = reason.filter(|_| !self.is_forwarded);
         let status = match reason.and_then(|reason| reason.to_str().ok()) {
-            // The member chose the status code for Go's client. This client's callers retry on `Unavailable`,
-            // so that code replaces it.
+            // The member's status code is chosen to suit etcd's Go client. The callers of this client retry
+            // on `Unavailable`, so they get that code instead, with the reason as the message.
             Some(reason) => Status::unavailable(reason),
             None => for_caller(&status),
         };
@@ -240,8 +242,8 @@ impl Attempts {
         Err(Error::Refused(status))
     }
 
-    /// Reports a failed attempt to the settings' callback. As in etcd's client, failures of the client's own
-    /// streams are not reported.
+    /// Reports a failed attempt to the settings' callback. As in etcd's client, failures of streams are not
+    /// reported, except for streams that a proxy forwards.
     fn report(&self, status: &Status) {
         if self.is_forwarded || self.method.kind() == MethodKind::Unary {
             let settings = &self.client.inner.settings;

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-/// The offset of the type in an HTTP/2 frame.
+/// The offset of the type byte in the header of an HTTP/2 frame.
 const TYPE_AT: usize = 3;
 /// The type of the frame that a server sends first.
 const SETTINGS: u8 = 4;
@@ -57,6 +57,7 @@ impl Connection {
         self.state.borrow().is_retired
     }
 
+    /// Waits until the connection is retired.
     pub(crate) async fn retired(&self) {
         let _ = self.state.subscribe().wait_for(|state| state.is_retired).await;
     }
@@ -67,7 +68,7 @@ impl Connection {
 pub(crate) struct Observed {
     stream: Stream,
     state: watch::Sender<ConnectionState>,
-    /// The bytes that were read, counted until the type of the first frame is known.
+    /// The number of bytes read so far. The counting stops once the type of the first frame is known.
     read: usize,
 }
 

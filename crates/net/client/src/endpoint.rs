@@ -19,8 +19,8 @@ use super::Settings;
 use super::connection::{Connection, ConnectionState, Observed};
 use go_compat::system_words;
 
-/// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than
-/// every five seconds.
+/// The shortest time between two pings, as in Go's gRPC. Servers close a connection whose pings are less than
+/// five seconds apart.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The bytes that the server may send on all streams before they are read: HTTP/2's maximum, so that one slow
@@ -158,7 +158,8 @@ impl Endpoint {
                 Uri::builder().scheme(scheme).authority(authority.as_str()).path_and_query("/").build();
             built.map_err(|error| format!("{authority}: {error}"))
         };
-        // The connector does the TLS handshake, so the channel has none.
+        // `dial` below does the TLS handshake. So the channel gets an `http` URI, which keeps tonic from
+        // doing a second one.
         let mut builder = Channel::builder(origin("http")?)
             .origin(origin(if is_secure { "https" } else { "http" })?)
             .user_agent(settings.user_agent.as_str())
@@ -167,7 +168,8 @@ impl Endpoint {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_timeout(settings.keepalive_timeout);
         // A member recognizes a command of `cairn` by this value of an HTTP/2 setting, and serves it even
-        // before the member has reached its cluster. With several endpoints, such a member is better avoided.
+        // before the member has reached its cluster. A command with several endpoints does not send the
+        // value, so that it uses another member instead.
         if settings.is_command && settings.endpoints.len() == 1 {
             builder = builder.http2_max_header_list_size(tls::COMMAND_HEADER_LIST_SIZE);
         }

@@ -33,7 +33,7 @@ pub async fn explain(settings: &Settings, endpoint: &str) -> Option<String> {
     }
 }
 
-/// Whether an endpoint accepts a connection in this time.
+/// Whether an endpoint accepts a connection within `limit`.
 pub async fn is_listening(endpoint: &str, limit: Duration) -> bool {
     matches!(timeout(limit, Endpoint::parse(endpoint).dial(None)).await, Ok(Ok(_)))
 }
@@ -55,7 +55,8 @@ pub(crate) async fn tls_mismatch(target: &Endpoint, settings: &Settings) -> Opti
 /// before the server has checked that certificate, so a rejection appears only at the first read.
 async fn rejected_certificate(target: &Endpoint, settings: &Settings, mut stream: Stream) -> Option<String> {
     let first_read = async {
-        // If the server has closed the connection, its alert can still be read.
+        // Write errors are ignored: even if the server has closed the connection, its TLS alert can still be
+        // read.
         let _ = stream.write_all(HTTP2_GREETING).await;
         let _ = stream.flush().await;
         stream.read(&mut [0]).await

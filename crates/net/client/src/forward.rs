@@ -12,7 +12,8 @@ use crate::raw::Raw;
 use crate::{Client, Error, path};
 
 impl Client {
-    /// Forwards a unary call. It is retried at other endpoints if that is safe.
+    /// Forwards a unary call. The call is retried at other endpoints if repeating it is safe. The codec `Raw`
+    /// passes the messages through as bytes.
     ///
     /// # Errors
     /// The cluster refuses the call, or cannot be reached within `dial_timeout`.

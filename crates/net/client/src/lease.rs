@@ -58,8 +58,8 @@ impl KeepAlive {
             let connection = self.open.as_ref().map(|(_, responses)| responses.connection.clone());
             let attempt = |connection| self.client.renew(connection, self.open.take(), self.id);
             let renewal = self.attempts.race(self.ttl / 6, connection, attempt);
-            // `race` has overlapping attempts, and returns the first success. A TTL of 0 means that the lease
-            // no longer exists.
+            // `race` starts another attempt after each sixth of the TTL without ending the earlier ones, and
+            // returns the first success. A response with a TTL of 0 means that the lease no longer exists.
             match timeout_at(self.end, renewal).await.ok()? {
                 Ok((_, response)) if response.ttl <= 0 => return None,
                 Ok((open, response)) => {
@@ -137,8 +137,8 @@ impl Session {
         Ok(Session { lease: granted.id, ended })
     }
 
-    /// Revokes the lease, which deletes all its keys, including any whose creation got no response. If the
-    /// revocation gets no response either, the lease expires after this process has exited.
+    /// Revokes the lease. That deletes all its keys, even a key whose put got no response but took effect. If
+    /// the revocation fails, the lease expires once this process has exited and no longer renews it.
     pub async fn give_up(&self, client: &Client) {
         let _ =
             client.call(LeaseRevokeRequest { id: self.lease }, Some(Instant::now() + REVOKE_TIMEOUT)).await;

@@ -78,7 +78,7 @@ impl Error {
         matches!(self, Error::Refused(status) if status.message() == error.message())
     }
 
-    /// Whether the server gave no result, so that another one might.
+    /// Whether the server was unavailable or too slow, so that another server might succeed.
     pub fn is_unavailable(&self) -> bool {
         match self {
             Error::Late => true,
@@ -208,7 +208,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request to any endpoint. Without a deadline it waits until one is connected.
+    /// Sends a request to any endpoint. `until` is the deadline. Without a deadline, the call waits until
+    /// some endpoint is connected.
     ///
     /// # Errors
     /// The deadline has passed, or the cluster refuses the request.
@@ -275,8 +276,8 @@ impl Client {
             let mut attempts = Attempts::new(self, method, repeat, until);
             // This range only counts the retries that are left.
             let mut retries = 1..ATTEMPTS;
-            // Two auth errors are retried. `AuthOldRevision` means that users or roles changed after the
-            // request was authenticated, which also happens to clients with a certificate. An invalid or
+            // Two kinds of auth error are retried. `AuthOldRevision` means that users or roles changed after
+            // the request was authenticated, which also happens to clients with a certificate. An invalid or
             // missing token is retried if a new login can replace it. Neither is retried with a token from
             // the settings, which cannot be renewed.
             let is_stale = |error: &Error| {
@@ -422,7 +423,7 @@ fn path(method: Method) -> PathAndQuery {
     PathAndQuery::from_static(method.path())
 }
 
-/// The version of the API.
+/// The version of etcd's API that this client announces in its requests.
 pub const VERSION: &str = "3.7";
 
 /// The responses of a stream.

@@ -37,8 +37,8 @@ struct State {
     settings: Settings,
     /// The connection state of each endpoint.
     slots: watch::Sender<Vec<Slot>>,
-    /// Notifies that a call waits for a connection.
-    wanted: Notify,
+    /// Tells the endpoints' tasks that a call waits for a connection.
+    call_waits: Notify,
 }
 
 /// The result of the last attempt to connect to an endpoint.
@@ -73,7 +73,7 @@ impl Pool {
             return Err(Error::Settings("etcdclient: no available endpoints".to_owned()));
         }
         let slots = watch::Sender::new(vec![Slot::Dialling; count]);
-        let state = Arc::new(State { settings: settings.clone(), slots, wanted: Notify::new() });
+        let state = Arc::new(State { settings: settings.clone(), slots, call_waits: Notify::new() });
         let first = first % count;
         let tasks = (first..first + count).map(|at| Arc::clone(&state).keep_connected(at % count)).collect();
         Ok(Pool { state, next: AtomicUsize::new(first), _tasks: tasks })
@@ -84,8 +84,8 @@ impl Pool {
         &self.state.settings.endpoints
     }
 
-    /// The next open connection and the position of its endpoint. Waits until there is one. The endpoint
-    /// `avoided` comes last.
+    /// The next open connection and the position of its endpoint. Waits until there is one. The endpoint at
+    /// position `avoided` is chosen only if no other is open.
     ///
     /// # Errors
     /// The TLS settings fit none of the endpoints.
@@ -103,7 +103,7 @@ impl Pool {
             if let Some(message) = self.mismatch_since(began) {
                 return Err(Error::Settings(message));
             }
-            self.state.wanted.notify_waiters();
+            self.state.call_waits.notify_waiters();
             // The notification is repeated, since a task misses it while dialling.
             let _ = timeout(RETRY, changes.changed()).await;
         }
@@ -159,7 +159,7 @@ impl State {
         loop {
             let dialled_at = Instant::now();
             let slot = self.connect(&endpoint, dialled_at, &mut may_diagnose).await;
-            let wanted = self.wanted.notified();
+            let call_waits = self.call_waits.notified();
             set(slot.clone());
             if let Slot::Open(connection) = slot {
                 if self.settings.single_connection {
@@ -171,7 +171,7 @@ impl State {
             }
             // Dial again after the backoff. A waiting call shortens the pause, but not below `RETRY`.
             sleep_until(dialled_at + RETRY).await;
-            let _ = timeout_at(dialled_at + backoff.next_delay(), wanted).await;
+            let _ = timeout_at(dialled_at + backoff.next_delay(), call_waits).await;
         }
     }
 
@@ -179,7 +179,8 @@ impl State {
     ///
     /// After a check that finds no mismatch, `may_diagnose` is false until a connection has opened. The check
     /// opens a connection of its own. Behind a round-robin load balancer with one dead and one live member,
-    /// repeated checks could get the live member every time, and leave the dead one to the real attempts.
+    /// repeated checks could get the live member every time, so that every real attempt to connect would get
+    /// the dead one.
     async fn connect(&self, endpoint: &Endpoint, dialled_at: Instant, may_diagnose: &mut bool) -> Slot {
         let failed = |message| Slot::Failed { message, at: Instant::now() };
         let connection = match endpoint.connect(&self.settings).await {

@@ -36,6 +36,8 @@ impl Encoder for Raw {
     /// Flushes after each message, so that each begins a new HTTP/2 frame. Some gRPC implementations read
     /// only one message from a frame.
     fn buffer_settings(&self) -> BufferSettings {
+        // The arguments are the buffer's initial size, and the number of buffered bytes from which tonic
+        // flushes.
         BufferSettings::new(512, 0)
     }
 }

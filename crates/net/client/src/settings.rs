@@ -22,8 +22,8 @@ pub struct Settings {
     /// The longest response, in bytes.
     pub max_recv_bytes: usize,
     /// The HTTP/2 window of a stream: the bytes of a response that can arrive per round trip, and that are
-    /// buffered if it is not read. The default is the largest window that Go's gRPC uses. An adaptive window
-    /// would need pings, which servers limit.
+    /// buffered while the caller does not read the response. The default is the largest window that Go's gRPC
+    /// uses. The window is fixed, because adapting it would need pings, which servers limit.
     pub stream_window: u32,
     /// The client's certificate, and the trusted CAs.
     pub tls: Tls,
@@ -40,9 +40,9 @@ pub struct Settings {
     /// Whether a broken connection stays closed, so that all requests reach the same server process. A caller
     /// that has checked the server's identity needs this: the address can lead elsewhere later.
     pub single_connection: bool,
-    /// Whether the client is a command of `cairn`. A command with a single endpoint is served even by a
-    /// member that has not reached its cluster yet. With several endpoints it avoids such a member, as all
-    /// clients do.
+    /// Whether the client belongs to the command-line tool `cairn`. If such a client has a single endpoint,
+    /// it is served even by a starting member that has not reached its cluster yet. With several endpoints,
+    /// the client avoids such a member, as all other clients do.
     pub is_command: bool,
     /// Whether ranges may read revisions that clients have compacted, but that `--keep-history` retains.
     pub reads_kept_history: bool,

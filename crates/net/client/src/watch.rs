@@ -15,8 +15,9 @@ use tonic::Status;
 use crate::attempts::{Attempts, Repeat};
 use crate::{Client, Error, Responses, is_known, rpc_message};
 
-/// How long a watch that has lost its member waits for the others to elect a leader. A member waits three
-/// default election timeouts before it cancels an open watch.
+/// How long a watch that has lost its member waits for the others to elect a leader. This equals three
+/// default election timeouts, which is how long a member without a leader waits before it cancels an open
+/// watch.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 /// One response of a watch: events, a progress notification, or the watch's end.
@@ -102,6 +103,8 @@ impl Watch {
     /// The next response, from a new stream if the current one breaks.
     async fn receive(&mut self) -> Result<WatchResponse, Error> {
         loop {
+            // `expect` reads the next response, and treats the end of the stream as an error. It does not
+            // panic.
             let (connection, status) = match &mut self.open {
                 Some(open) => match open.responses.expect().await {
                     Ok(response) => {

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::Settings;
 use super::endpoint::Endpoint;
 
-/// The longest body that is read.
+/// The most bytes of a response that are read, including its headers.
 const MAX_BODY_BYTES: u64 = 16 << 20;
 
 /// Why no connection to an endpoint could be opened.
@@ -41,7 +41,8 @@ pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), Unreachabl
 /// `settings`.
 ///
 /// # Errors
-/// The status is not 200, or nothing arrives for `limit`.
+/// The connection fails, the status is not 200, or connecting, sending or a single read lasts longer than
+/// `limit`.
 pub async fn get(
     settings: &Settings,
     tls: &Tls,

@@ -41,7 +41,7 @@ pub(crate) struct Client {
     dial_limit: Duration,
     /// The time limit of a response.
     request_timeout: Duration,
-    /// The endpoint for the next connection.
+    /// The index of the endpoint for the next connection, modulo the number of endpoints.
     next: usize,
     /// The connection in use, if there is one.
     open: Option<client::Client>,
@@ -90,7 +90,8 @@ impl Client {
             ..WatchCreateRequest::default()
         };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // The stream of requests stays open, since the server closes the watch when it ends.
+        // The stream of requests stays open, since the server would close the watch at the end of that
+        // stream.
         let requests = stream::iter([create]).chain(stream::pending());
         let client = self.connected().await?;
         let opening = client.open(Method::Watch, requests, false);
@@ -100,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Sends a request to one endpoint after the other.
+    /// Sends a request to one endpoint after the other, until it succeeds.
     async fn call_any_endpoint<Q: UnaryRequest + Clone>(
         &mut self,
         request: Q,

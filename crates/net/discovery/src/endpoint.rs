@@ -44,6 +44,7 @@ pub(crate) fn connection_settings(settings: &Settings) -> Result<client::Setting
         self_signed: settings.insecure_skip_tls_verify,
         ..tls::Settings::default()
     };
+    // `is_empty` considers only the certificate and its key.
     let has_tls_settings = !files.is_empty() || files.trusted_ca_file.is_some() || files.self_signed;
     // Whether an endpoint without a scheme uses TLS.
     let secure = has_tls_settings || settings.server_name.is_some() || !settings.insecure_transport;

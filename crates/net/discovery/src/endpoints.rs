@@ -21,8 +21,8 @@ pub struct LookupError {
     http: dns::Failure,
 }
 
-/// The client URLs of `domain`, from the services `_etcd-client-ssl._tcp` and `_etcd-client._tcp`. A suffix
-/// is added to the name of the service as `-suffix`.
+/// The client URLs of `domain`, from the services `_etcd-client-ssl._tcp` and `_etcd-client._tcp`. A nonempty
+/// `suffix` is appended to each service name after a hyphen, as in `_etcd-client-SUFFIX._tcp`.
 ///
 /// # Errors
 /// Neither service has records.

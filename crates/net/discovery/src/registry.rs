@@ -5,8 +5,8 @@
 //! | `/_etcd/registry/<token>/_config/size` | the number of members, written by the operator |
 //! | `/_etcd/registry/<token>/members/<id>` | `name=url,…` of the member with this id in hexadecimal |
 //!
-//! The members whose keys were created first belong to the cluster. Those that register when it is full do
-//! not.
+//! The cluster consists of the first `size` members, in the order in which their keys were created. Members
+//! that register later do not belong to it.
 
 /// The keys of one cluster.
 pub(crate) struct Keys {
@@ -45,7 +45,7 @@ fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The number of members in the value of the key for the size; none if it is invalid.
+/// Parses the value of the key `_config/size`. Returns `None` unless it is a positive number.
 pub(crate) fn size(value: &[u8]) -> Option<usize> {
     let size: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     usize::try_from(size).ok().filter(|size| *size > 0)

@@ -13,14 +13,14 @@ use crate::registry::{self, Keys, Members};
 /// The pauses between attempts, as in etcd.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(256));
 
-/// Why a member cannot join. The texts are etcd's if it has one.
+/// Why a member cannot join. The messages are etcd's, for the errors that etcd has too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The cluster has all its members.
     Full,
-    /// The key for the size does not exist.
+    /// The service has no key with the expected number of members.
     NoSize,
-    /// The size is invalid.
+    /// The expected number of members is invalid.
     BadSize,
     /// The URLs of another member are invalid.
     BadUrl,
@@ -46,8 +46,8 @@ impl std::error::Error for Error {}
 /// `--initial-cluster` once all its members are registered. Waits without a limit for members, and for the
 /// service.
 ///
-/// A member that was registered before, with the same id, keeps its place. `has_valid_urls` checks the URLs
-/// in the resulting list.
+/// A member that was registered before, with the same id, keeps its position in the order of registration,
+/// which decides who belongs to a full cluster. `has_valid_urls` checks the URLs in the resulting list.
 ///
 /// # Errors
 /// The member cannot join.
@@ -122,6 +122,7 @@ impl Joining {
     }
 
     async fn join(&mut self, own: &str) -> Result<String, Error> {
+        // This first read only checks that the cluster is not full.
         self.read().await?;
         self.register(own).await?;
         // The members are read again, since others may have registered just before this one.
@@ -139,7 +140,7 @@ impl Joining {
         Ok(known.members.cluster(known.size))
     }
 
-    /// Reads the members until that succeeds.
+    /// Reads the expected size and the registered members, and retries after transient failures.
     ///
     /// # Errors
     /// The cluster is full, or its size is invalid.

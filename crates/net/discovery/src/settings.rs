@@ -36,11 +36,11 @@ pub struct Settings {
     pub cacert: Option<PathBuf>,
     /// The name that the service's certificate must have; by default the host's.
     pub server_name: Option<String>,
-    /// The user, if `password` is not empty.
+    /// The user to log in as. It is used only if `password` is not empty.
     pub user: String,
     /// The user's password.
     pub password: String,
-    /// A token, which is used instead of `user`.
+    /// An authentication token, which is used instead of a login with `user`.
     pub auth_token: String,
 }
 
@@ -72,16 +72,16 @@ impl Settings {
     pub(crate) fn dial_limit(&self) -> Duration {
         // A day stands for "no limit". Unlike `Duration::MAX`, it can be added to an instant without
         // overflow.
-        const NONE: Duration = Duration::from_secs(24 * 3600);
-        if self.dial_timeout.is_zero() { NONE } else { self.dial_timeout }
+        const NO_LIMIT: Duration = Duration::from_secs(24 * 3600);
+        if self.dial_timeout.is_zero() { NO_LIMIT } else { self.dial_timeout }
     }
 
     pub(crate) fn keepalive_limit(&self) -> Duration {
-        const OF_GRPC: Duration = Duration::from_secs(20);
-        if self.keepalive_timeout.is_zero() { OF_GRPC } else { self.keepalive_timeout }
+        const GRPC_DEFAULT: Duration = Duration::from_secs(20);
+        if self.keepalive_timeout.is_zero() { GRPC_DEFAULT } else { self.keepalive_timeout }
     }
 
-    /// The user for logs, without a password that may follow the name.
+    /// The user name for logs. If `user` has the form `name:password`, the password is left out.
     pub fn shown_user(&self) -> &str {
         self.user.split(':').next().unwrap_or_default()
     }

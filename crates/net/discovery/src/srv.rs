@@ -21,11 +21,11 @@ pub struct Advertised {
 /// The members from a domain's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SrvMembers {
-    /// `name=url` for each record. This member has its own name. The others have numbers until they publish
-    /// their names.
+    /// `name=url` for each record. This member appears under its configured name. The others get numbers as
+    /// placeholder names, until they publish their real names in the cluster.
     pub members: Vec<String>,
-    /// The error of each service without usable records, in etcd's words. Most domains have records for only
-    /// one of the two services, so an error here is no failure by itself.
+    /// The error of each SRV service without usable records, in etcd's words. Most domains have records for
+    /// only one of the two services (with and without TLS), so an error here is no failure by itself.
     pub errors: Vec<String>,
 }
 

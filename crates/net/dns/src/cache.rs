@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 /// How long a lookup may run before callers get the last good result instead.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
-/// The number of hosts above which results are evicted.
+/// If this many hosts are cached when a new one is looked up, all hosts without a running lookup are evicted.
 const MAX_HOSTS: usize = 1024;
 
 type Resolve = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -29,7 +29,7 @@ static SYSTEM: LazyLock<Arc<Cache>> =
 /// As [`crate::lookup`], but returns the last good result if the lookup fails or is slow.
 ///
 /// # Errors
-/// The lookup has failed, and none for this host has succeeded in this process.
+/// The lookup has failed, and the cache has no good result for this host.
 pub async fn lookup_cached(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![(address, port).into()]);

@@ -4,12 +4,12 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
-/// The file with the names of hosts, which comes before name servers.
+/// The file with the names of hosts. It is searched before any name server is queried.
 const HOSTS: &str = "/etc/hosts";
 
 /// The addresses of a host at a port. A name with a final dot is fully qualified, so no search domain is
-/// appended. `/etc/hosts` has names without that dot, and the C library does not match them, so this function
-/// searches that file itself.
+/// appended. `/etc/hosts` lists names without that dot, so the C library does not find a fully qualified name
+/// there. For such a name, this function searches that file itself.
 ///
 /// # Errors
 /// The host is unknown, or no name server responds.

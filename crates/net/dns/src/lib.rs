@@ -27,7 +27,8 @@ use tokio::net::{TcpStream, UdpSocket};
 
 /// The maximum length of a name, in bytes.
 const MAX_NAME: usize = 253;
-/// The buffer for datagrams. Some servers send more than they were asked to.
+/// The size of the buffer for a received datagram. It exceeds [`EDNS_PAYLOAD`], because some servers send
+/// more than they were asked to.
 const MAX_DATAGRAM: usize = 4096;
 /// The longest response that servers are asked to send as a datagram (EDNS, RFC 6891). This size passes all
 /// networks without fragmentation.
@@ -131,7 +132,7 @@ enum Reason {
     Misbehaving,
     /// The server does not understand the query; old ones do not know EDNS.
     NotUnderstood,
-    /// The response is malformed.
+    /// The response over TCP cannot be parsed, is truncated, or belongs to another query.
     Unreadable,
     /// A record has an invalid host name.
     Malformed,
@@ -269,7 +270,8 @@ impl Resolver {
 
 fn address(server: &ScopedIp) -> SocketAddr {
     match server {
-        // Scopes are numbers. Names of interfaces are not supported.
+        // The scope after `%` in an IPv6 address must be a number. The name of an interface is not supported,
+        // and counts as scope 0.
         ScopedIp::V6(ip, Some(scope)) => {
             SocketAddrV6::new(*ip, PORT, 0, scope.parse().unwrap_or_default()).into()
         }

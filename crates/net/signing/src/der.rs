@@ -1,5 +1,5 @@
 //! A parser for DER. It accepts some deviations from the standard, since issued certificates cannot be
-//! corrected. The crate `der` refuses these, and `x509-parser` would bring ten further crates.
+//! corrected. The crate `der` refuses these deviations, and `x509-parser` would bring ten further crates.
 
 use p256::pkcs8::ObjectIdentifier;
 
@@ -72,12 +72,13 @@ pub fn children(mut der: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     take(&mut der).filter(|sequence| sequence.tag == SEQUENCE).and_then(|sequence| inside(sequence.contents))
 }
 
-/// The bytes of a bit string; None if its length is no multiple of 8.
+/// The bytes of a bit string; None if its number of bits is not a multiple of 8.
 pub fn bytes(bits: &[u8]) -> Option<&[u8]> {
     bits.split_first().filter(|(unused, _)| **unused == 0).map(|(_, bytes)| bytes)
 }
 
-/// An object identifier in dotted form, or else in hexadecimal. Different contents have different texts.
+/// Formats an object identifier in dotted form, or in hexadecimal if it cannot be parsed exactly. So
+/// different contents never give the same text.
 pub fn id(contents: &[u8]) -> String {
     // `ObjectIdentifier` drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299
     // as 2.5.4.3, the common name. Such identifiers are shown in hexadecimal.

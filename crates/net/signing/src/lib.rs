@@ -1,9 +1,9 @@
 //! Keys and signatures, for TLS and for JWT.
 //!
-//! No single library accepts all the keys that Go accepts. ring does not support P-521, or SHA-512 with
-//! smaller curves, requires the public key beside a private one, and rejects RSA keys that are small, large
-//! or have a small exponent. The crates of RustCrypto handle these. This crate selects the library and reads
-//! files; it has no cryptography of its own.
+//! No single library accepts all the keys that Go accepts. The crate `ring` supports neither P-521 nor
+//! SHA-512 with smaller curves. It also requires the public key beside a private one, and rejects RSA keys
+//! that are small, large or have a small exponent. The crates of RustCrypto handle these cases. This crate
+//! selects the library and reads files; it has no cryptography of its own.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -14,8 +14,8 @@
 //! | `ecdsa` | converts ECDSA signatures |
 //! | `der` | parses DER |
 //!
-//! No error message contains parts of a file, and no `Debug` output parts of a private key, since both end up
-//! in logs.
+//! Error messages and `Debug` output end up in logs. So no error message contains parts of a file, and no
+//! `Debug` output contains parts of a private key.
 
 pub mod der;
 pub mod ecdsa;

@@ -1,9 +1,9 @@
 //! Parses PEM files.
 //!
 //! Blocks are found anywhere in a file: after other text or a byte-order mark, in UTF-16, with any line ends,
-//! and without a line end between two blocks. For other formats the message names the command that converts
-//! them. No message contains parts of a file, which may be a key. `rustls-pki-types` is not used, because it
-//! reads only whole lines of UTF-8, and recognizes no other format.
+//! and without a line end between two blocks. For a file in another format than PEM, the error message names
+//! the command that converts it. No message contains parts of a file, which may be a key. `rustls-pki-types`
+//! is not used, because it reads only whole lines of UTF-8, and recognizes no other format.
 
 use std::fmt;
 
@@ -81,7 +81,8 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
             continue;
         }
         let Some((label, after)) = after.split_once(DASHES) else { break };
-        // The label must be alone on its line. Otherwise the line ends are lost, and the file is rejected.
+        // The label must be alone on its line. Otherwise the file has lost its line ends, and the block is
+        // skipped. `explain` reports that cause if the file has no other block.
         let is_alone_on_line = after.trim_start_matches([' ', '\t']).starts_with(['\n', '\r']);
         if label.contains(['\n', '\r']) || !is_alone_on_line {
             continue;
@@ -119,14 +120,14 @@ fn kind(label: &str, is_encrypted: bool) -> Kind {
     }
 }
 
-/// Decodes a block without its headers.
+/// Decodes the base64 in the body of a block, and skips header lines such as `Proc-Type: …`.
 fn decode(body: &str) -> Option<Vec<u8>> {
     let lines = body.split(['\n', '\r']).filter(|line| !line.contains(':'));
     let letters: String = lines.flat_map(str::split_whitespace).collect();
     BASE64.decode(letters).ok().filter(|der| !der.is_empty())
 }
 
-/// Explains what a file without blocks contains and how to convert it; None if it is unknown.
+/// Explains what a file without blocks contains and how to convert it; None if the format is not recognized.
 pub fn explain(file: &[u8]) -> Option<&'static str> {
     let (text, ..) = encoding_rs::UTF_8.decode(file);
     let start = text.trim_start();
@@ -151,8 +152,9 @@ pub fn explain(file: &[u8]) -> Option<&'static str> {
             "the file is a Java keystore. Convert it to PEM with `keytool -importkeystore -deststoretype \
              PKCS12`, then `openssl pkcs12 -nodes`",
         ),
-        // The encoding may have an indefinite length, so only the beginning is checked: the version 3 for
-        // PKCS #12, and the object identifier of signed data for PKCS #7.
+        // 0x30 begins an ASN.1 sequence. Its length may be indefinite, so the sequence is not parsed, and
+        // only the beginning of its contents is checked: the version 3 for PKCS #12, and the object
+        // identifier of signed data for PKCS #7.
         [0x30, ..] if contents_start_with(file, &[2, 1, 3, 0x30]) => Some(
             "the file is PKCS #12 (.p12, .pfx), not PEM. Extract the certificates with `openssl pkcs12 -in \
              FILE -nokeys -out CERT-FILE`, and the key with `openssl pkcs12 -in FILE -nocerts -nodes -out \

@@ -36,7 +36,7 @@ impl fmt::Debug for PrivateKey {
 enum Signer {
     /// An RSA key that ring accepts.
     Ring(RsaKeyPair),
-    /// A key that ring rejects: below 2048 bits, above 4096, or with a small exponent.
+    /// An RSA key that ring rejects: below 2048 bits, above 4096, or with a small exponent.
     Rsa(Box<rsa::PrivateKey>),
     Ecdsa(EcdsaKeyPair),
     P521(Box<p521::ecdsa::SigningKey>),
@@ -58,7 +58,7 @@ impl fmt::Display for Locked {
 }
 
 impl PrivateKey {
-    /// Parses all private keys of a file, in PEM, or a single one in DER.
+    /// Parses all private keys of a PEM file, or the single key of a DER file.
     ///
     /// # Errors
     /// The file has no private key. The message describes what it contains, and what to do.
@@ -103,15 +103,16 @@ impl PrivateKey {
         Err(KeyError::Missing(contents))
     }
 
-    /// Parses a key in DER: PKCS #8, PKCS #1 or SEC 1, whatever the label of the block was.
+    /// Parses a key in DER: PKCS #8, PKCS #1 or SEC 1. The structure decides the format, and the label of the
+    /// PEM block is ignored.
     ///
     /// # Errors
     /// The key is invalid or not supported. The message has the reason and the remedy.
     fn read(der: &[u8]) -> Result<PrivateKey, String> {
         let values = der::children(der).ok_or(DAMAGED)?;
         match values.as_slice() {
-            // PKCS #8, whose algorithm identifiers are those of RSA, elliptic curves and Ed25519 in the first
-            // three arms.
+            // PKCS #8. In the inner `match`, the first three object identifiers are those of RSA, elliptic
+            // curves and Ed25519.
             [(INTEGER, _), (SEQUENCE, algorithm), (OCTETS, key), ..] => {
                 let algorithm = der::inside(algorithm).ok_or(DAMAGED)?;
                 let Some((OBJECT, id)) = algorithm.first() else { return Err(DAMAGED.to_owned()) };
@@ -266,7 +267,8 @@ fn elliptic_curve_key(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<Priv
             return Err(unsupported(&format!("a key on the curve {name}")));
         }
     };
-    // Some programs omit leading zeros or add one.
+    // Some programs omit the scalar's leading zeros, and others add a zero byte. So all leading zeros are
+    // removed, and the scalar is then padded to the curve's length.
     let secret = der::magnitude(secret);
     let mut number = vec![0; length];
     let padding = length.checked_sub(secret.len()).ok_or(DAMAGED)?;
@@ -322,7 +324,7 @@ fn rsa(pkcs1: &[u8]) -> Result<PrivateKey, String> {
             "the RSA key has {bits} bits, which is insecure. Generate a key of at least 2048 bits"
         ));
     }
-    // A public key in PKCS #1 consists of the first two integers.
+    // A public key in PKCS #1 consists of the modulus and the public exponent.
     let number = |number| UintRef::new(number).map_err(|_| DAMAGED);
     let public = RsaPublicKey { modulus: number(modulus)?, public_exponent: number(exponent)? };
     let public = PublicKey { kind: Kind::Rsa, bytes: public.to_der().map_err(|_| DAMAGED)? };

@@ -88,7 +88,8 @@ impl Algorithm {
     }
 }
 
-/// The hash of RSA-PSS parameters. The mask must use the same hash, and the salt must be as long.
+/// The hash function that RSA-PSS parameters name for the message. `None` unless the mask generation function
+/// uses the same hash function, and the salt is as long as a hash.
 fn pss_hash(parameters: &[u8]) -> Option<Hash> {
     const SALT: u8 = CONTEXT_0 + 2;
     let hash = |identifier: &[u8]| {
@@ -185,7 +186,7 @@ impl PublicKey {
             (pem::Kind::PublicKey, [(SEQUENCE, _), (BITS, _)]) => {
                 der::take(&mut der.as_slice()).and_then(|info| PublicKey::read(info.contents))
             }
-            // PKCS #1 does not name the algorithm.
+            // Two integers are an RSA key in PKCS #1, which has no algorithm identifier.
             (pem::Kind::PublicKey, [(INTEGER, _), (INTEGER, _)]) => {
                 Some(PublicKey { kind: Kind::Rsa, bytes: der.clone() })
             }
@@ -265,7 +266,7 @@ impl PublicKey {
         if self.bytes.len() >= RING_MIN_KEY_BYTES {
             return None;
         }
-        // The library rejects keys below 1024 bits, as Go does.
+        // The crate `rsa` rejects keys below 1024 bits, as Go does.
         let Ok(key) = rsa::PublicKey::from_pkcs1_der(&self.bytes) else { return Some(false) };
         let verified = match algorithm {
             Algorithm::RsaPkcs1(hash) => key.verify(hash.pkcs1(), &hash.of(message), signature),

@@ -1,8 +1,8 @@
 //! Remembers valid signatures, since a client presents the same token with each request, and the same
 //! certificate on each connection.
 //!
-//! A signature that is valid once is valid for ever. Expiry and revocation are not part of it, so the caller
-//! checks them each time.
+//! A signature that is valid once is valid for ever. The cache knows nothing of expiry and revocation, so the
+//! caller checks those each time.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,7 +12,8 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::{Algorithm, PublicKey};
 
-/// The most signatures that are remembered, in less than a megabyte. A full set is cleared.
+/// The maximum number of remembered signatures, which occupy less than a megabyte. The cache is cleared when
+/// it is full.
 const CAPACITY: usize = 16_384;
 
 /// The SHA-256 of a key, an algorithm, a message and its signature.
@@ -29,7 +30,8 @@ impl fmt::Debug for VerifiedSignatures {
 }
 
 impl VerifiedSignatures {
-    /// The result of [`PublicKey::has_signed`].
+    /// Whether `signature` is a valid signature of `message` by `key`. Calls [`PublicKey::has_signed`] unless
+    /// the signature is cached.
     pub fn has_signed(
         &self,
         key: &PublicKey,

@@ -34,13 +34,14 @@ impl Resolver for System {
         if !from_hosts_file.is_empty() {
             return from_hosts_file;
         }
-        // The system's resolver knows more sources, but returns one name only. Name servers return all.
+        // Two lookups are combined. The C library's resolver knows sources besides DNS, but returns only one
+        // name. A direct query to the name servers returns all names.
         let system = spawn_blocking(move || dns_lookup::lookup_addr(&address).ok());
         let servers = dns::Resolver::system();
         let (system, servers) =
             tokio::join!(timeout(LOOKUP_TIMEOUT, system), timeout(LOOKUP_TIMEOUT, servers.names(address)));
         let system = system.ok().and_then(Result::ok).flatten();
-        // If the address has no name, the system's resolver returns the address itself.
+        // If the address has no name, the C library returns the address itself.
         let system = system.filter(|name| name.parse::<IpAddr>().is_err());
         system.into_iter().chain(servers.unwrap_or_default()).collect()
     }
@@ -67,7 +68,8 @@ fn names_in(file: &str, address: IpAddr) -> Vec<String> {
 }
 
 /// Checks that a certificate's `names` cover the address `remote`: directly, by a reverse lookup of the
-/// address, or by a forward lookup of a name. A certificate without names is valid for any address.
+/// address, or by a forward lookup of a name. A certificate with neither host names nor addresses is valid
+/// for any address.
 ///
 /// # Errors
 /// No name or address in the certificate matches.

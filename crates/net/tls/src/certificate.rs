@@ -40,7 +40,8 @@ pub(crate) struct Certificate {
     pub(crate) ca_properties: CaProperties,
     /// The extended key usage. `None` allows any use.
     usages: Option<Usages>,
-    /// The id of a critical extension that is not understood.
+    /// The object identifier of an extension that is marked as critical and that this crate does not
+    /// understand, if there is one.
     pub(crate) critical: Option<String>,
 }
 
@@ -148,6 +149,8 @@ fn seconds(value: &Value<'_>) -> Option<i64> {
 /// back to an earlier common name could authenticate another user.
 fn common_name(subject: &[u8]) -> Result<String, String> {
     let mut last = String::new();
+    // `der::inside` parses consecutive values into pairs of tag and contents. A subject is a series of sets,
+    // each with attributes that consist of an object identifier and a string.
     for (tag, set) in der::inside(subject).ok_or(MALFORMED)? {
         for (_, part) in der::inside(set).filter(|_| tag == SET).ok_or(MALFORMED)? {
             let part = der::inside(part).ok_or(MALFORMED)?;
@@ -161,7 +164,7 @@ fn common_name(subject: &[u8]) -> Result<String, String> {
     Ok(last)
 }
 
-/// Reads an ASN.1 string of any type as Go does, and UniversalString, which Go does not support.
+/// Decodes an ASN.1 string. It accepts the same string types as Go, and also UniversalString.
 fn text(tag: u8, bytes: &[u8]) -> Option<String> {
     const UTF8: u8 = 12;
     const NUMERIC: u8 = 18;
@@ -178,7 +181,7 @@ fn text(tag: u8, bytes: &[u8]) -> Option<String> {
         NUMERIC => ascii(|byte| byte.is_ascii_digit() || *byte == b' '),
         // The standard does not allow `*` and `&` in a PrintableString, but real certificates have them.
         PRINTABLE => ascii(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),
-        // In practice these are Latin-1, not T.61.
+        // In practice a T61String contains Latin-1, not T.61.
         T61 => Some(bytes.iter().map(|byte| char::from(*byte)).collect()),
         IA5 => ascii(u8::is_ascii),
         UNIVERSAL => {

@@ -48,12 +48,12 @@ const WEAK: [&str; 16] = [
 pub struct Ciphers(Vec<String>);
 
 impl Ciphers {
-    /// The suites with these names. Weak ones are ignored if there is a supported one: widely copied lists
-    /// contain them.
+    /// The suites with these names. If the list has a supported suite of TLS 1.2, its weak suites are ignored
+    /// instead of refused, because widely copied lists contain weak suites.
     ///
     /// # Errors
-    /// A name is unknown, which gives etcd's message, or a weak suite is listed without any supported suite
-    /// of TLS 1.2.
+    /// A name is unknown (with etcd's message), or the list has a weak suite and no supported suite of TLS
+    /// 1.2.
     pub fn new(names: Vec<String>) -> Result<Ciphers, Error> {
         let has_supported_suite = names.iter().any(|name| SUITES.iter().any(|(known, _)| known == name));
         for name in &names {

@@ -61,7 +61,8 @@ impl Client {
             // The system's CAs are slow to read, and may never be needed.
             return Ok(Client::with_lazy_files(settings, None));
         } else if settings.self_signed {
-            // With self-signed certificates the CA file is never used, so it is validated here.
+            // With self-signed certificates nothing else reads the CA file. It is read here only so that an
+            // invalid file is still reported.
             material::trusted_cas(settings.trusted_ca_file.as_deref())?;
         }
         let revoked = RevocationList::of(&settings)?;
@@ -136,12 +137,12 @@ impl Client {
             .unwrap_or_default()
     }
 
-    /// Why the files could not be loaded by the last [`Client::reload`].
+    /// The error of the last [`Client::reload`], if it could not load the files.
     pub fn failure(&self) -> Option<String> {
         self.credentials.failure()
     }
 
-    /// A number that no other client of this process has.
+    /// A number that identifies this client within the process. Only its clones have the same number.
     pub fn number(&self) -> u64 {
         self.number
     }
@@ -218,7 +219,8 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// The configuration of one connection. If its server is refused, the reason is in `why`.
+    /// The configuration of one connection. If the server's certificate is refused, the verifier stores the
+    /// reason in `why`.
     fn config(&self, why: RefusalSlot) -> Result<ClientConfig, rustls::Error> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)?

@@ -38,7 +38,8 @@ impl ConnectionLimit {
 
     /// Waits until one more connection is allowed.
     pub(crate) async fn admit(&self) -> Permit {
-        // Reserved permits are used first. Without any, both attempts go to the shared semaphore.
+        // Reserved permits are used first. If this clone has no reserved semaphore, the shared one stands in
+        // for it.
         let reserved = self.reserved.as_ref().unwrap_or(&self.shared);
         for semaphore in [reserved, &self.shared] {
             if let Ok(held) = Arc::clone(semaphore).try_acquire_owned() {

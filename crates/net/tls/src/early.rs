@@ -18,12 +18,13 @@ use crate::{Acceptor, Socket};
 /// client as such a command.
 pub const COMMAND_PROTOCOLS: [&str; 2] = ["h2", "/cairn-command"];
 
-/// Marks a command of Cairn in HTTP/2, as the value of `SETTINGS_MAX_HEADER_LIST_SIZE`. The settings are all
-/// that a client sends before the server's own SETTINGS frame, and hyper cannot send a setting of another
-/// kind.
+/// Cairn's commands identify themselves in HTTP/2 by sending this value as `SETTINGS_MAX_HEADER_LIST_SIZE`.
+/// The mark must be a setting, because a client sends nothing else before it has the server's SETTINGS frame.
+/// It is a standard setting, because hyper cannot send a custom one.
 pub const COMMAND_HEADER_LIST_SIZE: u32 = 0xCA12;
 
-/// How often a connection is checked for more bytes, and for its end.
+/// The interval at which a waiting connection is checked for more bytes, and for whether the client has
+/// closed it.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 
 /// The most bytes of a request or a ClientHello that are peeked at.
@@ -62,7 +63,8 @@ impl Hello<'_> {
 
 impl Acceptor {
     /// The acceptor for a connection that arrives early. It chooses HTTP/1.1 if the client offers that. For a
-    /// gRPC client with TLS, other than a command of Cairn, this never completes.
+    /// gRPC client with TLS, other than a command of Cairn, the future stays pending until the client closes
+    /// the connection, which holds back the handshake.
     ///
     /// # Errors
     /// The client has closed the connection.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Why TLS cannot be set up.
 #[derive(Debug)]
 pub enum Error {
-    /// The settings contradict each other. The text is etcd's if it has one.
+    /// The settings contradict each other. The text is etcd's, if etcd has such an error.
     Settings(String),
     /// A file cannot be read or written.
     File {

@@ -9,7 +9,7 @@ use crate::certificate::Certificate;
 use crate::verify::Rules;
 use crate::{Settings, material};
 
-/// The certificate of a file that expires first.
+/// The earliest expiry among the certificates in one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The file.
@@ -18,7 +18,7 @@ pub struct Expiry {
     pub is_ca: bool,
     /// The certificate's common name; can be empty.
     pub common_name: String,
-    /// The last second of its validity, since 1970.
+    /// The last second of the certificate's validity, as Unix time.
     pub time: i64,
 }
 
@@ -52,7 +52,8 @@ impl CertificateFiles {
         CertificateFiles { own: read(&settings.cert_file), trusted: read(&settings.trusted_ca_file) }
     }
 
-    /// The certificates of the pair and the rules that handshakes use.
+    /// The certificates that handshakes currently use: the chain of `pair`, and the trusted CAs in `rules`,
+    /// the rules for verifying the other side.
     pub(crate) fn in_use(
         settings: &Settings,
         pair: Option<(&PathBuf, &CertifiedKey)>,

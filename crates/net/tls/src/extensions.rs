@@ -69,7 +69,7 @@ impl Usages {
 impl Extensions {
     /// Parses the extensions of a certificate with this encoded `version`. `der` is empty if there are none.
     pub(crate) fn read(version: u8, der: &[u8]) -> Result<Extensions, String> {
-        // Versions are encoded from 0.
+        // X.509 version 3, the first with extensions, is encoded as 2.
         let ca_flag = if version == 2 { CaFlag::Missing } else { CaFlag::BeforeVersion3 };
         let mut extensions = Extensions {
             names: Names::default(),
@@ -104,7 +104,7 @@ impl Extensions {
     fn add(&mut self, id: &str, value: &[u8]) -> Result<bool, String> {
         let malformed = || format!("x509: malformed extension {id}");
         match id {
-            // Basic constraints: `CA:TRUE` and a number, both optional.
+            // Basic constraints: the CA flag and the maximum path length, both optional.
             "2.5.29.19" => {
                 let mut values = der::children(value).ok_or_else(malformed)?.into_iter().peekable();
                 // Tag 1 is a boolean.
@@ -147,8 +147,9 @@ impl Extensions {
                 self.constraints = Some(constraints);
                 return Ok(is_understood);
             }
-            // Policies, their mappings and constraints, revocation lists, and key identifiers. They are not
-            // used, and as in Go they may be marked critical nevertheless.
+            // In this order: certificate policies, policy mappings, policy constraints, inhibit anyPolicy,
+            // CRL distribution points, and the key identifiers of the authority and of the subject. They are
+            // not used, and as in Go they may be marked critical nevertheless.
             "2.5.29.32" | "2.5.29.33" | "2.5.29.36" | "2.5.29.54" | "2.5.29.31" | "2.5.29.35"
             | "2.5.29.14" => {}
             _ => return Ok(false),

@@ -32,7 +32,7 @@ struct State {
     traffic: Traffic,
     /// How many connections have been put behind the gate. Each gets the next number.
     connections: u64,
-    /// The tasks that last read and wrote, by connection.
+    /// The waker of the last pending read and of the last pending write, by the connection's number.
     wakers: HashMap<(u64, Direction), Waker>,
 }
 
@@ -43,8 +43,8 @@ enum Direction {
 }
 
 impl Gate {
-    /// Changes all connections. When this returns, no read or write is in progress under the previous
-    /// setting.
+    /// Sets what happens to all connections behind this gate. When this returns, no read or write is in
+    /// progress under the previous setting.
     pub fn set(&self, traffic: Traffic) {
         let wakers = {
             let mut state = self.lock();

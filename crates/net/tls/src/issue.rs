@@ -57,7 +57,7 @@ pub struct Signer<'a> {
 impl Signer<'_> {
     /// Creates `NAME.crt` and `NAME.key` in `dir`, and the CA if it does not exist yet. Returns the new
     /// files. An existing file is an error unless `replace` is set, and a CA is never replaced. `record` is
-    /// called with the certificate before that is written.
+    /// called with the new certificate before its files are written.
     ///
     /// # Errors
     /// A name is invalid or reserved, or a file cannot be written.
@@ -71,8 +71,8 @@ impl Signer<'_> {
     ) -> Result<Vec<PathBuf>, Error> {
         // `files[0]` is the certificate, and `files[1]` the key.
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
-        // The names of both CAs are reserved, whichever signs this certificate. Some file systems ignore
-        // case.
+        // The file names of both CAs are reserved, whichever CA signs this certificate. The comparison
+        // ignores case, because some file systems do.
         let cas = [Holder::Server(&[]), Holder::Peer(&[])].map(|holder| holder.ca_names().0);
         if cas.iter().any(|ca| ca.eq_ignore_ascii_case(name)) {
             let message = "this name is reserved for the CA, which is created with the first certificate: choose another name";
@@ -89,8 +89,8 @@ impl Signer<'_> {
         let mut params = CertificateParams::new(hosts).map_err(generation_error)?;
         params.distinguished_name = match common_name {
             Some(user) => name_with(DnType::CommonName, user),
-            // A member gets no common name: it also presents its certificate as a client, and would then
-            // authenticate as that user.
+            // A member's certificate gets no common name. A member also presents its certificate as a client,
+            // and a common name would authenticate it as the user of that name.
             None => name_with(DnType::OrganizationName, "Cairn"),
         };
         set_validity(&mut params, Duration::days(self.days.into()));

@@ -59,12 +59,13 @@ impl Issued {
         names.hosts.iter().cloned().chain(names.addresses.iter().map(ToString::to_string)).collect()
     }
 
-    /// The last second of its validity, since 1970.
+    /// The last second in which it is valid, as seconds since 1970.
     pub fn expiry(&self) -> i64 {
         self.0.not_after
     }
 
-    /// Whether `ca` has signed this certificate, and this is not that CA's own certificate.
+    /// Whether `ca` has signed this certificate, and the certificate has another key than `ca`, which
+    /// excludes the CA's own certificate.
     pub fn is_below(&self, ca: &Issued) -> bool {
         self.0.key != ca.0.key && self.0.is_signed_by(&ca.0).is_ok()
     }

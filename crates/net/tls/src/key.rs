@@ -7,9 +7,10 @@ use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 use signing::{Algorithm, Hash, Kind, PrivateKey, PublicKey};
 
-/// The signature schemes in order of preference. Each ECDSA scheme has the curve that it requires in TLS 1.3.
-/// In TLS 1.2 it works with any curve. P-521 comes after the other curves, since a Go peer chooses the first
-/// scheme in TLS 1.2, whatever its curve.
+/// The signature schemes in order of preference. The third field is the curve that an ECDSA scheme requires
+/// in TLS 1.3; in TLS 1.2 such a scheme works with any curve. The P-521 scheme comes after the other ECDSA
+/// schemes, because in TLS 1.2 a Go peer chooses the first ECDSA scheme offered, whatever the curve of its
+/// own key.
 pub(crate) const SCHEMES: [(SignatureScheme, Algorithm, Option<Kind>); 10] = [
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384), Some(Kind::P384)),
     (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256), Some(Kind::P256)),

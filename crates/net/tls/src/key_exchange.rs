@@ -1,9 +1,9 @@
 //! The key exchange groups of TLS. The preferred one is the hybrid post-quantum X25519MLKEM768, which Go, and
 //! so etcd, prefers.
 //!
-//! rustls has it only with aws-lc, which needs more than a C compiler on some platforms. Here ML-KEM comes
-//! from the `ml-kem` crate and X25519 from ring. Each share and the secret are the ML-KEM part followed by
-//! the X25519 part.
+//! rustls has that group only with aws-lc, which is avoided because on some platforms it needs build tools
+//! besides a C compiler. Here ML-KEM comes from the `ml-kem` crate and X25519 from ring. Both sides' key
+//! shares, and the shared secret, each consist of the ML-KEM part followed by the X25519 (*classical*) part.
 
 use ml_kem::ml_kem_768::{Ciphertext, DecapsulationKey, EncapsulationKey};
 use ml_kem::{B32, Decapsulate as _, KeyExport as _, Seed, TryKeyInit as _};
@@ -19,9 +19,9 @@ const INVALID: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare);
 /// The supported key exchange groups, in Go's order of preference.
 pub(crate) static GROUPS: [&dyn SupportedKxGroup; 4] = [&X25519MlKem768, X25519, SECP256R1, SECP384R1];
 
-/// The groups that the server enables for a client that has `offered` these: the post-quantum hybrid, and the
-/// one curve that the client prefers. Given several curves, rustls would choose P-384, which is slower and
-/// costs most clients another round trip.
+/// The groups that the server enables for a client, given the groups that the client has `offered`: the
+/// post-quantum hybrid, and the one curve that the client prefers. Given several curves, rustls would choose
+/// P-384, which is slower and costs most clients another round trip.
 pub(crate) fn for_client(offered: &[NamedGroup]) -> Vec<&'static dyn SupportedKxGroup> {
     let [hybrid, curves @ ..] = GROUPS;
     let preferred = offered.iter().find_map(|name| curves.into_iter().find(|curve| curve.name() == *name));

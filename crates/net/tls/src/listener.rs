@@ -29,13 +29,14 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The delays after a failed accept, as in Go.
 const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
 
-/// A listening socket, and how its connections are accepted.
+/// A listening socket, and how its connections are accepted. Its [`Acceptor`] does their TLS handshake, if
+/// the port uses TLS.
 pub struct Listener {
     bound: Bound,
     acceptor: Acceptor,
     limit: Option<ConnectionLimit>,
     gate: Option<Gate>,
-    /// A thread that responds to probes on this port until [`Listener::listen`] is called.
+    /// A thread that responds to health probes on this port until [`Listener::listen`] is called.
     not_ready_handler: Option<NotReadyHandler>,
 }
 
@@ -255,7 +256,8 @@ impl Incoming {
         !matches!(&self.stream, StdStream::Tcp(_, remote) if !remote.ip().to_canonical().is_loopback())
     }
 
-    /// Makes writes wait while `bytes` bytes are still unsent, where the system can do that.
+    /// Makes writes wait while the kernel holds at least `bytes` unsent bytes of this connection. Has an
+    /// effect only for TCP on Linux.
     pub fn limit_unsent(&self, bytes: u32) {
         #[cfg(target_os = "linux")]
         if let StdStream::Tcp(stream, _) = &self.stream {

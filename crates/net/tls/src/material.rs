@@ -15,7 +15,8 @@ use crate::certificate::Certificate;
 use crate::key::Key;
 use crate::trust::Trust;
 
-/// Files with the system's trusted CAs, of which the first that exists is used (Go's list for Linux).
+/// Files with the system's trusted CAs, of which the first that has any certificate is used (Go's list for
+/// Linux).
 const SYSTEM_ROOTS: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -73,7 +74,7 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
     ))
 }
 
-/// The common names in the certificates of a file; most have none.
+/// The common names in the certificates of a file. Certificates without a common name are skipped.
 ///
 /// # Errors
 /// The file cannot be read, or has no certificate.
@@ -123,7 +124,7 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option
     Err(Error::content(key, failure.unwrap_or_default()))
 }
 
-/// The CAs of a file, or those of the system. Unreadable ones are skipped.
+/// The CAs in `file`, or the system's CAs if no file is given. Unreadable certificates are skipped.
 pub(crate) fn trusted_cas(file: Option<&Path>) -> Result<Trust, Error> {
     let Some(file) = file else { return Ok(Trust::new(system_roots())) };
     let mut roots = Vec::new();
@@ -164,7 +165,8 @@ fn system_roots() -> Vec<Certificate> {
 /// file, and in a bundle.
 fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
     let mut known: HashSet<Vec<u8>> = roots.iter().map(|root| root.der.to_vec()).collect();
-    // Skip symbolic links within the folder, which are only further names for its files.
+    // Skip symbolic links that point to a file in the same folder, since that file is read under its own
+    // name.
     let is_local_symlink = |path: &Path| fs::read_link(path).is_ok_and(|to| to.components().count() == 1);
     let files = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     for file in files.filter(|path| !is_local_symlink(path)).filter_map(|path| fs::read(path).ok()) {
@@ -185,7 +187,8 @@ fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
 pub(crate) struct Revoked(pub(crate) HashSet<Vec<u8>>);
 
 impl Revoked {
-    /// Reads the revocation lists of a file: in DER as for etcd, or in PEM, of version 1 or 2.
+    /// Reads the revocation lists of a file. The file may be in DER, as for etcd, or in PEM. Each list may be
+    /// of version 1 or 2.
     pub(crate) fn read(path: &Path) -> Result<Revoked, Error> {
         let malformed = "x509: malformed crl: the file is damaged, or is not a certificate revocation list";
         Revoked::parse(&read(path)?).ok_or_else(|| Error::content(path, malformed))

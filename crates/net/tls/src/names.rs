@@ -29,7 +29,8 @@ fn text(bytes: &[u8]) -> Result<String, String> {
 }
 
 impl Names {
-    /// Reads the extension with the alternative names. Other kinds of names are ignored.
+    /// Reads the extension with the alternative names. Kinds of names that [`Names`] has no field for are
+    /// ignored.
     pub(crate) fn read(extension: &[u8]) -> Result<Names, String> {
         let mut names = Names::default();
         for (tag, name) in der::children(extension).ok_or("x509: invalid subject alternative names")? {
@@ -66,7 +67,7 @@ impl Names {
     }
 }
 
-/// Whether a name matches a pattern, whose first part may be `*`.
+/// Whether a name matches a pattern, whose first DNS label may be `*`.
 fn is_match(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     let rest = |name: &str| name.split_once('.').map(|(_, rest)| rest.to_ascii_lowercase());
@@ -168,7 +169,8 @@ impl Name<'_> {
     fn is_in(&self, tree: &Subtree, is_excluding: bool) -> Option<bool> {
         match (self, tree) {
             (Name::Host(name), Subtree::Host(tree)) => {
-                // The wildcard `*.a.b` also covers `x.a.b`, so it is excluded if that name is.
+                // The wildcard `*.a.b` also covers `x.a.b`, so a constraint that excludes `x.a.b` excludes
+                // the wildcard too.
                 let wildcard_covers_excluded = || {
                     let (Some(ending), Some((_, rest))) = (name.strip_prefix("*."), tree.split_once('.'))
                     else {
@@ -209,8 +211,8 @@ impl Name<'_> {
     }
 }
 
-/// Whether a host is the domain of a constraint, or below it. If the constraint begins with a dot, only
-/// below.
+/// Whether `host` is the domain `tree` or one of its subdomains. If `tree` begins with a dot, only subdomains
+/// match.
 fn is_below(host: &str, tree: &str) -> bool {
     let host = host.to_ascii_lowercase();
     let tree = tree.to_ascii_lowercase();

@@ -4,9 +4,10 @@
 //! update, so there it closes the connection, with all requests on it: after 28 minutes at 10,000
 //! records per second. An earlier GOAWAY would not save watches and keep-alive streams, which never end.
 //!
-//! The limit is a safety margin. After n blocks of 16 bytes, an observer's advantage in distinguishing
-//! the ciphertext from random data is at most about n^2 / 2^129 (draft-irtf-cfrg-aead-limits). rustls
-//! keeps that below 2^-60, and counts every record as 16 KiB.
+//! rustls's limit is only a safety margin. After n blocks of 16 bytes, an observer's advantage in
+//! distinguishing the ciphertext from random data is at most about n^2 / 2^129 (draft-irtf-cfrg-aead-limits).
+//! rustls keeps that advantage below 2^-60, and assumes that every record has the full 16 KiB. The last two
+//! rows of the table show the advantage that long connections reach without the limit.
 //!
 //! | sent on one connection | advantage |
 //! |---|---|
@@ -24,7 +25,8 @@ use std::sync::LazyLock;
 use rustls::crypto::{CipherSuiteCommon, ring};
 use rustls::{SupportedCipherSuite, Tls12CipherSuite};
 
-/// The suites of rustls in its order of preference, those of TLS 1.2 without a limit.
+/// All cipher suites of rustls, in its order of preference. The record limit is removed from the TLS 1.2
+/// suites.
 pub(crate) static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
     LazyLock::new(|| ring::DEFAULT_CIPHER_SUITES.iter().copied().map(without_record_limit).collect());
 

@@ -51,7 +51,8 @@ struct State<T> {
 }
 
 impl<T> State<T> {
-    /// The rest of [`CHECK_TIMEOUT`]; none if the files hang.
+    /// How long a caller may still wait for a check. `None` if the running check has exceeded
+    /// [`CHECK_TIMEOUT`], so that the file system counts as hanging.
     fn time_left(&self) -> Option<Duration> {
         if self.is_checking { CHECK_TIMEOUT.checked_sub(self.checked.elapsed()) } else { Some(CHECK_TIMEOUT) }
     }
@@ -82,8 +83,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// Begins to read the files in the background. [`Self::reload`] then waits for this first read only up to
     /// [`CHECK_TIMEOUT`], and not indefinitely.
     pub(crate) fn loading(self: Arc<Self>) -> Arc<Self> {
-        // With `stamps` set, callers wait only for a limited time. An empty list matches no files, so the
-        // check still reads them.
+        // `request_check` limits the wait only if `stamps` is set. An empty list differs from the real
+        // stamps, so the check still treats the files as changed, and reads them.
         self.state.lock().stamps = Some(Vec::new());
         self.request_check();
         self
@@ -151,7 +152,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let (sender, requests) = mpsc::channel();
         let serve = move || {
             while let (Ok(_first), Some(this)) = (requests.recv(), this.upgrade()) {
-                // One check serves all requests that wait. They are dropped after it.
+                // One check serves all waiting requests. `_first` and `_others` are dropped after the check,
+                // which wakes their requesters.
                 let _others: Vec<_> = requests.try_iter().collect();
                 this.check();
             }

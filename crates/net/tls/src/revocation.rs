@@ -1,7 +1,8 @@
 //! Closes open connections whose certificate is revoked.
 //!
-//! Each list has a thread that compares it with its connections. A revoked [`crate::Stream`] fails every read
-//! and write, whichever side has opened it and whichever task owns it by now.
+//! Each revocation list has a thread that checks the certificates of the open connections against the list. A
+//! revoked [`crate::Stream`] fails every read and write, whichever side has opened it and whichever task owns
+//! it by now.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,21 +37,23 @@ impl RevocationList {
         let Some(path) = settings.crl_file.clone().filter(|_| settings.requires_client_cert()) else {
             return Ok(None);
         };
+        // `loading` begins the first read of the file in the background.
         let file = Reloading::new(vec![path.clone()], move || Revoked::read(&path)).loading();
         let list = Arc::new(RevocationList { file, open: Mutex::default() });
         let weak = Arc::downgrade(&list);
-        let rounds = move || {
+        let enforce_until_dropped = move || {
             while weak.upgrade().map(|list| list.enforce()).is_some() {
                 std::thread::sleep(CHECK_INTERVAL);
             }
         };
-        match std::thread::Builder::new().name("tls-revocation".to_owned()).spawn(rounds) {
+        match std::thread::Builder::new().name("tls-revocation".to_owned()).spawn(enforce_until_dropped) {
             Ok(_) => Ok(Some(list)),
             Err(error) => Err(Error::Settings(format!("cannot watch the revocation list: {error}"))),
         }
     }
 
-    /// Watches the certificates of the other side until the result is dropped.
+    /// Registers a connection, so that the other side's certificates are checked against this list until the
+    /// returned [`Revocation`] is dropped.
     pub(crate) fn watch(&self, stream: &TlsStream<Socket>) -> Arc<Revocation> {
         let (socket, session) = stream.get_ref();
         let presented = session.peer_certificates().unwrap_or_default();
@@ -60,10 +63,11 @@ impl RevocationList {
         connection
     }
 
-    /// Closes the connections with a revoked certificate. While the file is unreadable or hangs, the last
-    /// good list applies.
+    /// Closes the connections with a revoked certificate. While the file is unreadable, or a read of it
+    /// hangs, the last good list applies.
     fn enforce(&self) {
         self.file.request_check();
+        // `now_or_before` fails only if the file could never be read.
         let Ok(revoked) = self.file.now_or_before() else { return };
         let mut open = std::mem::take(&mut *self.open.lock());
         open.retain(|connection| connection.upgrade().is_some_and(|one| !one.close_if_revoked(&revoked)));

@@ -17,8 +17,8 @@ use crate::{Error, Settings};
 /// A year as in etcd: 365 days.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Settings with a certificate and a key in `dir`. If they do not exist, they are created for `hosts` and
-/// valid for `years`.
+/// Returns settings that use the certificate and the key in `dir`. If either file is missing, both are
+/// created. The new certificate names `hosts`, and is valid for `years`.
 ///
 /// # Errors
 /// The files cannot be created.
@@ -44,8 +44,8 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Settings,
             "certificate-validity-bound-not-after" = %params.not_after,
             "automatically generate certificates"
         );
-        let shown = params.self_signed(&private_key).map_err(generation_error)?;
-        write(&cert, &shown.pem(), 0o644)?;
+        let certificate = params.self_signed(&private_key).map_err(generation_error)?;
+        write(&cert, &certificate.pem(), 0o644)?;
         tracing::info!(path = %cert.display(), "created cert file");
         write(&key, &private_key.serialize_pem(), 0o600)?;
         tracing::info!(path = %key.display(), "created key file");

@@ -27,11 +27,11 @@ use crate::tickets::Tickets;
 use crate::verify::{ClientVerifier, RefusalSlot, Rules};
 use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
-/// The time limit of a handshake (etcd's figure).
+/// The time limit of a handshake, the same as in etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long [`close`] waits for more bytes from the client before it closes the socket (the figure of Go's
-/// gRPC).
+/// How long [`close`] waits for more bytes from the client before it closes the socket (the same time as in
+/// Go's gRPC).
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TIMED_OUT: &str = "TLS handshake timed out";
@@ -159,7 +159,7 @@ impl Server {
             .collect()
     }
 
-    /// The number of certificates on its last good revocation list.
+    /// The number of certificates on the last version of the revocation list that could be read.
     pub fn revoked(&self) -> usize {
         self.0.revoked.as_ref().and_then(|list| list.file.now_or_before().ok()).map_or(0, |list| list.0.len())
     }
@@ -175,9 +175,9 @@ impl Server {
     /// Whether the certificate of a connection to this peer port proves that the caller is a peer. `None`
     /// without a certificate.
     ///
-    /// `clients` is the server of the client port. If that trusts the certificate too, the certificate could
-    /// be a client's. It then proves a peer only if it is valid for servers and names a host, or if this port
-    /// has an allow list.
+    /// `clients` is the server of the client port. If the client port trusts the certificate too, the caller
+    /// could be a mere client. The certificate then proves a peer in only two cases: it is valid for servers
+    /// and names a host, or this peer port accepts only a list of allowed names.
     pub fn proves_peer(&self, stream: &Stream, clients: Option<&Server>) -> Option<bool> {
         let Stream::Tls(stream, _) = stream else { return None };
         self.chain_proves_peer(stream.get_ref().1.peer_certificates()?, clients)
@@ -313,8 +313,8 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// The configuration of one connection, whose client has `offered` these key exchange groups. If its
-    /// client is refused, the reason is in `why`.
+    /// The configuration of one connection, whose client has `offered` these key exchange groups. If the
+    /// handshake refuses the client, the verifier stores the reason in `why`.
     fn config(&self, offered: &[NamedGroup], why: RefusalSlot) -> Result<ServerConfig, rustls::Error> {
         let kx_groups = key_exchange::for_client(offered);
         let provider = CryptoProvider { kx_groups, ..CryptoProvider::clone(&self.provider) };
@@ -366,7 +366,7 @@ impl Acceptor {
     }
 
     /// An acceptor that resumes `stream`, whose handshake was done early, instead of doing a new handshake.
-    /// It must be given another handle of the same socket.
+    /// The returned acceptor's `accept` must be given another handle of the socket that `stream` uses.
     pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
         match self.tls {
             Some(server) if stream.is_secure() => Acceptor::tls(Server(
@@ -386,7 +386,8 @@ impl Acceptor {
     /// with `message` as the message.
     ///
     /// Concurrent handshakes are limited only by the limit of open connections. After a member's restart,
-    /// thousands of clients may connect at once, and those on a busy machine are silent for seconds.
+    /// thousands of clients may connect at once, and clients on a busy machine are silent for seconds. With a
+    /// lower limit, those silent clients would delay all others.
     pub fn accept_apart(
         self,
         socket: Socket,

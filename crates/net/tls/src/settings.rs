@@ -64,15 +64,15 @@ impl Versions {
     }
 }
 
-/// The certificates of this side, and the rules for those of the other side. Each field is the flag of its
-/// name; the flags for peers begin with `peer-`.
+/// The certificates of this side, and the rules for those of the other side. Most fields correspond to one
+/// flag for the client ports, and to a similar flag that begins with `--peer-` for the peer ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// `--cert-file`: the certificate and its chain.
     pub cert_file: Option<PathBuf>,
     /// `--key-file`.
     pub key_file: Option<PathBuf>,
-    /// `--client-cert-file`: the certificate to use as a client instead.
+    /// `--client-cert-file`: the certificate for outgoing connections, in place of `cert_file`.
     pub client_cert_file: Option<PathBuf>,
     /// `--client-key-file`.
     pub client_key_file: Option<PathBuf>,
@@ -137,12 +137,13 @@ impl Settings {
         Ok(())
     }
 
-    /// The cryptography, with the enabled cipher suites. As in Go, the post-quantum key exchange is
-    /// preferred.
+    /// The cryptographic algorithms for rustls, limited to the enabled cipher suites. As in Go, the
+    /// post-quantum key exchange is preferred.
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         #[expect(deprecated, reason = "it lacks the post-quantum key exchange, which is added below")]
         let mut provider = rustls::crypto::ring::default_provider();
-        // These are rustls's suites, without its limit on the records of a TLS 1.2 connection.
+        // These are rustls's suites, without rustls's limit on the number of records that one TLS 1.2
+        // connection may send.
         provider.cipher_suites.clone_from(&crate::record_limit::SUITES);
         provider.cipher_suites.retain(|suite| self.ciphers.allow(suite));
         provider.kx_groups = crate::key_exchange::GROUPS.to_vec();

@@ -120,13 +120,14 @@ fn peek_socket(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
 pub enum Stream {
     /// Without TLS.
     Plain(Socket),
-    /// With TLS. Reads and writes fail once a list revokes a certificate of the other side.
+    /// With TLS. If the connection has a `Revocation`, reads and writes fail once the revocation list names a
+    /// certificate of the other side.
     Tls(Box<TlsStream<Socket>>, Option<Arc<Revocation>>),
 }
 
 impl Stream {
     /// Wraps a TLS connection after its handshake. With a `list`, the connection is watched for the
-    /// revocation of its certificate.
+    /// revocation of the other side's certificate.
     pub(crate) fn secure(stream: TlsStream<Socket>, list: Option<&RevocationList>) -> Stream {
         let revocation = list.map(|list| list.watch(&stream));
         Stream::Tls(Box::new(stream), revocation)
@@ -173,8 +174,8 @@ impl Stream {
         }
     }
 
-    /// The common name in the certificate of the other side, empty if it has none. None without a
-    /// certificate.
+    /// The common name in the certificate of the other side, or an empty string if the certificate has none.
+    /// Returns `None` if the other side has presented no certificate.
     pub fn common_name(&self) -> Option<String> {
         let Stream::Tls(stream, _) = self else { return None };
         let (_, session) = stream.get_ref();
@@ -182,7 +183,7 @@ impl Stream {
         Some(Certificate::read(presented).map(|certificate| certificate.common_name).unwrap_or_default())
     }
 
-    /// The last second of the validity of the other side's certificate, since 1970.
+    /// The last second in which the other side's certificate is valid, as a Unix time.
     pub fn certificate_end(&self) -> Option<i64> {
         let Stream::Tls(stream, _) = self else { return None };
         let (_, session) = stream.get_ref();

@@ -120,8 +120,8 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Selects the TLS alert for the other side: the one that Go sends, except that a revoked certificate has its
-/// own.
+/// Selects the TLS alert for the other side. It is the alert that Go sends, except that a revoked certificate
+/// gets `certificate_revoked`.
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Error {
         Error::InvalidCertificate(match refusal {
@@ -129,7 +129,8 @@ impl From<&Refusal> for Error {
             Refusal::Expired => CertificateError::Expired,
             Refusal::Unknown(_) => CertificateError::UnknownIssuer,
             Refusal::Revoked(_) => CertificateError::Revoked,
-            // `bad_certificate`
+            // rustls sends the general alert `bad_certificate` for this error, so it stands for all other
+            // refusals.
             _ => CertificateError::BadEncoding,
         })
     }
@@ -140,12 +141,14 @@ impl Trust {
         Trust { roots, verified: VerifiedSignatures::default() }
     }
 
-    /// The subjects of all trusted certificates, by which clients choose their own.
+    /// The subjects of all trusted certificates. A client uses them to choose the certificate that it
+    /// presents.
     pub(crate) fn names(&self) -> Vec<DistinguishedName> {
         self.roots.iter().map(|root| DistinguishedName::from(root.subject.clone())).collect()
     }
 
-    /// Checks the certificate of the other side, with the `others` that it has sent, and returns it.
+    /// Checks the certificate that the other side has `presented`, and returns it parsed. `others` are the
+    /// intermediate certificates that were sent with it.
     ///
     /// # Errors
     /// The certificate is not trusted.
@@ -194,7 +197,7 @@ struct Search<'a> {
     now: i64,
     /// The number of signatures that were verified so far.
     signatures: usize,
-    /// Why the first issuer was refused.
+    /// The first reason for which the search has refused a possible issuer.
     issuer_refusal: Option<Refusal>,
     /// Why the first complete chain was refused.
     refusal: Option<Refusal>,
@@ -295,7 +298,8 @@ impl Certificate {
 
     fn check_signature(&self, parent: &Certificate, verified: &VerifiedSignatures) -> Result<(), Refusal> {
         let signed = &self.signed;
-        // `algorithm` is `None` if it is unknown or unsafe, and `by` is its name.
+        // `signed.algorithm` is `None` for an unknown or unsafe algorithm. `signed.by` is the algorithm's
+        // name.
         let algorithm = signed.algorithm.ok_or_else(|| Refusal::Unsafe(signed.by.clone()))?;
         let is_signed = verified.has_signed(&parent.key, algorithm, &signed.message, &signed.signature);
         if is_signed { Ok(()) } else { Err(Refusal::BadSignature) }

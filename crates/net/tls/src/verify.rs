@@ -64,8 +64,9 @@ impl Rules {
             one.is_for(Use::Server) && !(one.names.hosts.is_empty() && one.names.addresses.is_empty())
         };
         let is_accepted_as_client = |clients: &Rules| {
-            // The sender may have left out an intermediate CA that this port trusts directly. It could send
-            // that CA to the client port, so this port's CAs are added to the chain.
+            // The sender may have left out an intermediate CA that the peer port trusts directly. At the
+            // client port, the sender could include that CA and be accepted. So the peer port's CAs are added
+            // to the chain for this check.
             let known = self.trust.roots.iter().map(|root| root.der.clone());
             let others: Vec<CertificateDer<'_>> = known.chain(others.iter().cloned()).collect();
             clients.trust.check(presented, &others, Use::Client, UnixTime::now()).is_ok()
@@ -94,8 +95,8 @@ impl Rules {
             return Err(Refusal::NotAllowed);
         }
         let Some(revoked) = &self.revoked else { return Ok(()) };
-        // `now` fails if the last read of the list has failed, whereas `now_or_before` falls back to the last
-        // good list.
+        // `revoked.now()` returns the current revocation list, and fails if the file could not be read.
+        // `now_or_before()` then returns the last good list instead.
         let revoked = match use_ {
             // As in etcd, an unreadable list rejects all clients, since any of them may be revoked.
             Use::Client => revoked.now(),

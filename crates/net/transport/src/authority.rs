@@ -1,10 +1,10 @@
 //! Replaces `:authority` headers that h2 would refuse.
 //!
 //! gRPC services do not use the header `:authority`, and Go's servers accept any value. Clients of etcd up to
-//! 3.5.0 send a list of endpoints (`#initially=[…]`) or a whole URL, and all clients on a Unix socket its
-//! path. h2 refuses a request whose authority is no host name, and has no setting for that. So the head of
-//! each request is scanned before h2 reads it, and such an authority is overwritten with another of the same
-//! length.
+//! 3.5.0 send a list of endpoints (`#initially=[…]`) or a whole URL, and all clients on a Unix socket send
+//! the socket's path. h2 refuses a request whose authority is no host name, and has no setting for that. So
+//! the head of each request is scanned before h2 reads it, and such an authority is overwritten with another
+//! of the same length.
 //!
 //! The replacement has the same length on the wire, so that no other byte moves. It also has the same length
 //! after decoding: both sides evict from HPACK's dynamic table by the sizes of its fields (RFC 7541, section
@@ -42,6 +42,7 @@ const EMPTY_VIA: u8 = 0x80 | 60;
 /// A connection on which every request has an authority that h2 accepts, and small frames are joined.
 pub(crate) struct CorrectedAuthority<T> {
     inner: T,
+    /// The scanner that finds the boundaries of frames in the received bytes.
     frames: ClientFrames,
     /// Merges small DATA frames of one stream in place, because h2 closes a connection that has too many of
     /// them.
@@ -236,14 +237,16 @@ fn replacement(value: &[u8], is_huffman: bool) -> Option<Vec<u8>> {
         return None;
     }
     // Build a text with as many characters, and as many encoded bytes. `BY_LENGTH` has valid characters from
-    // the longest Huffman code to the shortest. Each position gets the longest code that the remaining spare
-    // bits (`spare_bits`) allow.
+    // the longest Huffman code to the shortest. `spare_bits` is the bits that would be left over if every
+    // character had the shortest code. Each position gets the longest code that the remaining spare bits
+    // allow.
     const BY_LENGTH: &[u8] = b"~+!Xkba";
-    const SHORTEST: usize = huffman::length(b'a');
-    let mut spare_bits = (8 * value.len()).checked_sub(SHORTEST * text.len())?;
+    const SHORTEST_CODE_BITS: usize = huffman::length(b'a');
+    let mut spare_bits = (8 * value.len()).checked_sub(SHORTEST_CODE_BITS * text.len())?;
     let text = text.iter().filter_map(|_| {
-        let letter = *BY_LENGTH.iter().find(|letter| huffman::length(**letter) - SHORTEST <= spare_bits)?;
-        spare_bits -= huffman::length(letter) - SHORTEST;
+        let letter =
+            *BY_LENGTH.iter().find(|letter| huffman::length(**letter) - SHORTEST_CODE_BITS <= spare_bits)?;
+        spare_bits -= huffman::length(letter) - SHORTEST_CODE_BITS;
         Some(letter)
     });
     let substitute = huffman::encode(&text.collect::<Vec<u8>>());

@@ -4,8 +4,9 @@
 //! small responses that are ready together would need a system call each. This layer buffers small writes
 //! until the next flush. A large write is sent together with the buffered bytes, without being copied.
 //!
-//! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. Such a flush
-//! is skipped. h2 flushes again when it has no more frames, and whenever its task is polled.
+//! h2 also flushes after each payload of a kibibyte or more, even if further frames are queued. This layer
+//! skips such a flush. That is safe, because h2 flushes again when it has no more frames, and whenever its
+//! task is polled.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,7 +14,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes that are buffered: two HTTP/2 frames of the default size.
+/// The most bytes that are buffered: room for two HTTP/2 frames with the default 16 KiB of payload, and their
+/// headers.
 const MAX_HELD: usize = 33 << 10;
 
 /// The largest buffer that an idle connection keeps.
@@ -94,7 +96,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
         self.send(context, bytes)
     }
 
-    /// False, so that h2 copies small payloads together.
+    /// Returns false, so that h2 copies small payloads into its own buffer and passes them in one write.
     fn is_write_vectored(&self) -> bool {
         false
     }

@@ -25,8 +25,8 @@ use crate::{early, http2};
 /// How long the calls of open connections have to complete once the process stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The unsent bytes that the system buffers for a client. With its default of megabytes, a slow reader would
-/// seem to have stalled.
+/// The most unsent bytes that the kernel buffers for a client. With the kernel's default of megabytes, a slow
+/// reader would need so long to free room for the next write that it would seem to have stalled.
 const UNSENT_BYTES: u32 = 128 << 10;
 
 /// etcd's log message for a failed handshake.
@@ -68,21 +68,21 @@ impl<A: RequestHandler> QueueSender<A> {
         self.accept_if(port, stopping, |_| true).await;
     }
 
-    /// Like [`QueueSender::accept`], but closes each connection for which `wanted` returns false.
+    /// Like [`QueueSender::accept`], but closes each connection for which `is_allowed` returns false.
     pub async fn accept_if(
         self,
         port: Port<A>,
         stopping: impl Future<Output = ()>,
-        wanted: impl Fn(&tls::Incoming) -> bool,
+        is_allowed: impl Fn(&tls::Incoming) -> bool,
     ) {
         let Port { listener, protocols, handler } = port;
         let listener = match listener.listen() {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot accept connections"),
         };
-        // The queue is gone if the process stops.
+        // A failed send is ignored: it means that the queue is gone because the process is stopping.
         let enqueue = |connection| {
-            if wanted(&connection) {
+            if is_allowed(&connection) {
                 drop(self.0.send(Accepted { connection, protocols, handler: handler.clone() }));
             }
         };
@@ -149,8 +149,9 @@ async fn connect<A: RequestHandler>(
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
         let accept = async {
             // An ordinary gRPC client gets its TLS handshake only once the server is ready, because it would
-            // otherwise send its calls here. Probes, browsers and Cairn's own commands are *early clients*:
-            // they get a special acceptor at once. `early` is `None` if the server became ready first.
+            // otherwise send its calls to a server that cannot serve them yet. Probes, browsers and Cairn's
+            // own commands are *early clients*: they get a special acceptor at once. `early` is `None` if the
+            // server became ready first.
             let early = tokio::select! {
                 biased;
                 ended = early::wait_until_ready(&handler, protocols) => ended.ok().map(|()| None)?,
@@ -176,8 +177,8 @@ async fn connect<A: RequestHandler>(
     };
     client.context = handler.connected(&client, stream.certificate_end());
     let client = Arc::new(client);
-    // etcd serves TLS connections on a mixed port with Go's `net/http`, which does not limit pings. So there
-    // is no limit here either.
+    // On a port that serves plain HTTP requests too, etcd serves TLS connections with Go's `net/http`, which
+    // does not limit pings. So there is no limit here either.
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;
     }
@@ -243,7 +244,8 @@ async fn serve(
     }
 }
 
-/// Reads HTTP/2's preface, or until the bytes differ from it.
+/// Reads until the bytes are HTTP/2's whole preface, differ from it, or end. Returns the bytes that were
+/// read.
 async fn read_preface(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut first_bytes = [0; PREFACE.len()];
     let mut length = 0;

@@ -9,7 +9,7 @@ use http::header::EXPECT;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes};
 
-/// The most bytes that are read (Go's figure).
+/// The most bytes that are read. Go's HTTP server has the same limit.
 const MAX_BYTES: usize = 256 << 10;
 
 /// How long reading may last.
@@ -28,7 +28,7 @@ where
     B: Body<Data = Bytes> + Unpin,
 {
     let Some(mut body) = body.filter(|_| !request.headers().contains_key(EXPECT)) else { return };
-    let all = async {
+    let read_rest = async {
         let mut left = MAX_BYTES;
         while let Some(Ok(frame)) = body.frame().await {
             let length = frame.data_ref().map_or(0, Bytes::len);
@@ -36,7 +36,7 @@ where
             left = rest;
         }
     };
-    let _ = tokio::time::timeout(TIMEOUT, all).await;
+    let _ = tokio::time::timeout(TIMEOUT, read_rest).await;
 }
 
 #[cfg(test)]

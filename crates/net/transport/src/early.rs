@@ -33,8 +33,8 @@ const DISMISSAL_DELAY: Duration = Duration::from_secs(3);
 /// Completes when the server is ready for gRPC clients, or at once for a port without gRPC.
 ///
 /// # Errors
-/// The server dismisses its clients, so the connection must be closed. Otherwise some clients would wait
-/// forever for a handshake, and never try their next endpoint.
+/// The server dismisses its clients, so the connection must be closed. If it stayed open, some clients would
+/// wait forever for a handshake, and never try their next endpoint.
 pub(crate) async fn wait_until_ready(handler: &impl RequestHandler, protocols: Protocols) -> io::Result<()> {
     if protocols == Protocols::Http {
         return Ok(());
@@ -61,8 +61,8 @@ pub(crate) async fn wait_for_command(
         if received.len() > MAX_WAITING_BYTES {
             return Err(io::Error::other("the client has sent too much before the server's settings"));
         }
-        // The received calls run when the wait ends, which may be hours later. A write that its client gave
-        // up must not run then.
+        // The received calls run when the wait ends, which may be hours later. A call that its client has
+        // canceled, such as a put, must not run then, so the connection is closed.
         if has_canceled_call(received) {
             return Err(io::Error::other("the client has canceled a call before the server's settings"));
         }

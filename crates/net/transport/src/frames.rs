@@ -44,8 +44,9 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// Scans the next bytes. Calls `each` for every header in them, with the range of its payload, as far as
-    /// it is there.
+    /// Scans the next bytes. Calls `each` for every frame header that ends in `bytes`, with the range of
+    /// `bytes` that holds the frame's payload. If the payload continues after `bytes`, the range covers only
+    /// its beginning.
     pub(crate) fn scan(&mut self, bytes: &[u8], mut each: impl FnMut(Head, Range<usize>)) {
         let mut at = 0;
         while at < bytes.len() {

@@ -41,8 +41,9 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// The memory budget, if the server has one. Responses without a reservation of their own count against
-    /// it while their client does not read them. It also decides when such a client has stalled for too long.
+    /// The memory budget, if the server has one. A response that has not reserved its memory in advance
+    /// counts against the budget while its client does not read it. The budget also decides when such a
+    /// client has stalled for too long.
     fn budget(&self) -> Option<Budget> {
         None
     }
@@ -52,8 +53,8 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// Completes when gRPC clients must disconnect, as if the server had stopped. The server accepts no new
-    /// ones meanwhile.
+    /// Completes when gRPC clients must disconnect, as if the server had stopped. New gRPC clients then wait
+    /// until [`RequestHandler::takes_clients`] completes again.
     fn dismisses_clients(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -61,7 +62,7 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
 
 /// The request of a gRPC call.
 pub struct GrpcRequest {
-    /// The path and the metadata. Calls of one connection share one head if theirs are equal.
+    /// The path and the metadata. Calls of one connection that have equal heads share one `Arc`.
     pub head: Arc<RequestHead>,
     /// The request's messages, with gRPC's framing.
     pub body: RequestBody,

@@ -3,14 +3,15 @@
 //! Two waits need a time limit: that for the first bytes of a connection, which show its version of HTTP, and
 //! that for the head of each HTTP/1.1 request. hyper's own limit for a head includes the idle time between
 //! two requests, so a client with one request a minute would have to reconnect each time. So this layer times
-//! both waits: a client has [`HEAD_TIMEOUT`] for its first bytes, and again for each head after its first
-//! byte. As in etcd, a connection may be idle between requests for any time. TCP's keep-alive finds machines
-//! that have vanished (`tls/listener.rs`).
+//! both waits: a client has [`HEAD_TIMEOUT`] for its first bytes, and again for each head, counted from the
+//! first byte of that head. As in etcd, a connection may be idle between requests for any time. TCP's
+//! keep-alive finds machines that have vanished (`tls/listener.rs`).
 //!
 //! Some clients, such as `nc` and the probes of load balancers, close their side of the connection right
 //! after the request. hyper then drops the request, since that looks the same as a client that has
-//! disconnected. So this layer hides the close for [`HALF_CLOSE_GRACE`], unless the request must not complete
-//! after its client has left, as a request for a lock must not ([`OpenRequest::cancel_on_close`]).
+//! disconnected. So this layer hides the close from hyper for [`HALF_CLOSE_GRACE`]. A request that must not
+//! complete after its client has left, such as a request for a lock, opts out with
+//! [`OpenRequest::cancel_on_close`].
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -30,7 +31,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time to respond to a request after the client has closed its side.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
-/// The requests of a connection that are being served. The service updates it, and the connection reads it.
+/// The requests of a connection that are being served. The HTTP service updates the count, and
+/// [`HeadTimeout`] reads it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InFlight(Arc<Requests>);
 
@@ -127,7 +129,8 @@ impl<T> HeadTimeout<T> {
         Self { inner, in_flight, timer: Some(Box::pin(sleep(HEAD_TIMEOUT))), grace: None }
     }
 
-    /// The connection without any limit, for HTTP/2, which has its own keep-alive.
+    /// Returns the wrapped connection, without the timeouts. This is for HTTP/2, which has its own
+    /// keep-alive.
     pub(crate) fn into_inner(self) -> T {
         self.inner
     }

@@ -1,8 +1,8 @@
 //! Serves HTTP/1.1 with hyper.
 //!
-//! hyper never shrinks the buffers of a connection, and a client may keep thousands of idle ones. So they are
-//! not allowed to grow: each read is short, responses are written from their own memory, and a connection
-//! ends after a request with a long head.
+//! hyper never shrinks the buffers of a connection, and a client may keep thousands of idle connections. So
+//! the buffers are not allowed to grow: each read is short, responses are written from their own memory, and
+//! a connection ends after a request with a long head.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -23,12 +23,12 @@ use crate::http_limits::{HEAD, HEADERS};
 use crate::http2::{RequestBody, head_bytes};
 use crate::long_chunk::LongChunk;
 
-/// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16
-/// KiB.
+/// The most bytes of one read. hyper doubles its buffer after a read that fills the buffer, so reading one
+/// byte less keeps the buffer at 16 KiB.
 const MAX_READ: usize = (16 << 10) - 1;
 
 /// Serves a connection until it ends, or until `closing` is ready and its current request has ended. `first`
-/// was already read from it.
+/// has the bytes that were already read from the socket.
 pub(crate) async fn serve(
     first: Vec<u8>,
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -46,8 +46,8 @@ pub(crate) async fn serve(
         if request.version() == Version::HTTP_11 {
             request.extensions_mut().insert(chunk.clone());
         }
-        // This guard counts the request as being served, which stops the head timeout. `hold` keeps it until
-        // the response body is sent.
+        // This guard counts the request as being served, which stops the head timeout. `hold` keeps the guard
+        // until the response body is sent.
         let open = in_flight.begin_request(&mut request);
         let has_long_head = head_bytes(request.uri(), request.headers()) > MAX_READ;
         let page = handler::page(
@@ -94,8 +94,8 @@ pub(crate) struct Resumed<S> {
 }
 
 enum HttpVersion {
-    /// A read returns at most [`MAX_READ`] bytes. Limiting a read requires zeroing that part of the buffer,
-    /// so HTTP/2 does without. A flush also writes the bytes that wait in the [`LongChunk`].
+    /// A read returns at most [`MAX_READ`] bytes. HTTP/2 has no such limit, because limiting a read costs the
+    /// time to zero the buffer first. A flush also writes the bytes that wait in the [`LongChunk`].
     Http1(LongChunk),
     /// Reads and writes pass through.
     Http2,

@@ -1,8 +1,9 @@
-//! The limits of the libraries that a client can reach.
+//! The limits in the HTTP, gRPC and TLS libraries that a client can run into.
 //!
 //! For many of these limits, exceeding them closes the whole connection with all its watches, so each is set
 //! on purpose. The table lists each with the library's default, Cairn's value, and the limit in etcd: `grpc`
-//! is Go's gRPC server, and `net` is `net/http`.
+//! is Go's gRPC server, and `net` is `net/http`. "The same" repeats the cell to its left, and "any" means no
+//! limit.
 //!
 //! | limit | default | here | etcd |
 //! |---|---|---|---|
@@ -12,11 +13,11 @@
 //! | h2: headers of different names | 24,576 | the default | none |
 //! | h2: frames of one head | by the size of metadata | the default | by the size of metadata |
 //! | h2: unread bytes of one stream, and of all streams | 1 MiB, 1 MiB | `Budget::window_of`, `CONNECTION_WINDOW` | 64 KiB and more |
-//! | h2: frames below 256 bytes that wait | half a window, each as 256 | those that arrive together are joined (`join_frames`) | none |
+//! | h2: frames below 256 bytes that wait | half the connection window, with each frame counted as 256 bytes | those that arrive together are joined (`join_frames`) | none |
 //! | h2: empty frames since the connection began | 100 | dropped, up to 100 in a row (`join_frames`) | none |
 //! | h2: length of a frame | 16 KiB | the same | 16 KiB |
 //! | h2: size of the table of headers | 4 KiB | the same | 4 KiB |
-//! | h2: streams that are remembered once they were reset | twice the streams at a time, for 5 s | `REMEMBERED_RESETS`; a frame for a forgotten stream counts toward `ERROR_RESETS` | none |
+//! | h2: streams that are remembered once they were reset | twice the limit of concurrent streams, each for 5 s | `REMEMBERED_RESETS`; a frame for a forgotten stream counts toward `ERROR_RESETS` | none |
 //! | h2: a response that waits for the client, bytes of a stream | 400 KiB | `SEND_BUFFER` | 64 KiB |
 //! | h2: short responses that wait for the client | any | the memory budget (`http2/response.rs`) | none |
 //! | h2: streams at a time | any | `--max-concurrent-streams` | the same |
@@ -42,8 +43,8 @@ use serde::Deserialize;
 use crate::frames::MAX_FRAME_SIZE;
 
 /// The most calls that a client may cancel before they are accepted. If this process pauses, a client may
-/// time out and cancel all its calls, and the resets are then read together. Each costs about two kilobytes
-/// until then.
+/// time out and cancel all its calls, and the resets are then read together. Each such call costs about two
+/// kilobytes until the server accepts it.
 const PENDING_RESETS: usize = 10_000;
 
 /// The most resets that the server sends for frames on closed or invalid streams before it closes the
@@ -60,11 +61,11 @@ const METADATA: u32 = 16 << 20;
 
 /// The bytes that a client may send on all streams before they are read. The window grows by the bytes of
 /// requests that wait for the memory budget, so those never block other streams. h2 closes a connection if
-/// small unread frames make up half of this window. This size allows 130,000 such frames that arrive one by
-/// one while nothing is read.
+/// small unread frames make up half of this window. It counts each such frame as 256 bytes, so this size
+/// allows about 130,000 of them.
 pub(crate) const CONNECTION_WINDOW: u32 = 64 << 20;
 
-/// The bytes of a stream that are encoded before the client has room for them.
+/// The most bytes of a stream's response that h2 buffers while the client's window has no room for them.
 const SEND_BUFFER: usize = 400 << 10;
 
 /// Over HTTP/1.1: the most headers of a request, and the most bytes of its head.

@@ -1,7 +1,8 @@
 //! The Huffman code of HTTP/2's headers (RFC 7541, appendix B).
 //!
-//! The code is canonical: codes of one length follow each other in the order of their bytes, and the first
-//! one follows the last of the previous length. So the lengths define it.
+//! The code is canonical: the codes of one length are consecutive numbers, in the order of the bytes that
+//! they encode. The first code of a length is the next free number of the previous length, with a zero bit
+//! appended. So the length of each byte's code defines the whole code.
 //!
 //! No library is used: `httlib-huffman` has not changed since 2021, and other crates decode only whole header
 //! blocks.
@@ -23,8 +24,9 @@ const LENGTHS: [u8; 256] = [
 /// The most bits of a code.
 const MAX_CODE_BITS: usize = 30;
 
-/// The bytes in the order of their codes.
+/// The lookup table that is derived from [`LENGTHS`].
 struct Table {
+    /// The bytes in the order of their codes.
     bytes: [u8; 256],
     /// How many codes each length has.
     counts: [u32; MAX_CODE_BITS + 1],
@@ -58,8 +60,8 @@ pub(crate) const fn length(byte: u8) -> usize {
 /// Decodes a text; none if it is malformed.
 pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
-    // `code` and `length` are the bits read of the current symbol. `first` is the first code of that length,
-    // and `at` is the index of its byte in `TABLE.bytes`.
+    // `code` holds the bits of the current code that have been read, and `length` is their number. `first` is
+    // the first code of that length, and `at` is the index in `TABLE.bytes` of the byte that `first` encodes.
     let mut code = 0_u32;
     let mut length = 0;
     let mut first = 0_u32;
@@ -80,7 +82,7 @@ pub(crate) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
             at += count;
         }
     }
-    // The last byte is filled up with ones.
+    // Any bits that are left over must be padding: fewer than eight, and all ones.
     (length < 8 && code == (1 << length) - 1).then_some(text)
 }
 

@@ -1,9 +1,10 @@
 //! Joins small DATA frames before h2 reads them.
 //!
-//! Clients send each message in a frame of its own: one that keeps 20,000 leases alive sends as many frames
-//! at once. h2 buffers each frame separately until its stream is read, and counts each small one as 256
-//! bytes. If these frames make up half of the connection's window, it closes the connection with all its
-//! calls and watches. Raising its `data_frame_budget` would let such frames occupy many times the window.
+//! Clients send each message in a frame of its own, so a client that keeps 20,000 leases alive sends 20,000
+//! frames at once. h2 buffers each frame separately until its stream is read, and counts each small one as
+//! 256 bytes. If the counted bytes reach half of the connection's window, h2 closes the connection with all
+//! its calls and watches. Raising that limit, h2's `data_frame_budget`, would let such frames occupy many
+//! times the window.
 //!
 //! The borders of frames have no meaning for a stream (RFC 9113, section 6.1), and messages of gRPC have
 //! lengths of their own. So frames of a stream that arrive together become one here. Memory stays bounded by
@@ -16,8 +17,8 @@ use crate::frames::{DATA, END_STREAM, HEAD_LENGTH, Head, MAX_FRAME_SIZE};
 /// h2 counts a frame as small if its payload has fewer bytes than this.
 const SMALL_PAYLOAD_BYTES: usize = 256;
 
-/// The most consecutive empty frames that are dropped. They are dropped because h2 closes a connection after
-/// a hundred in total, however long it has lasted.
+/// The most consecutive empty frames that are dropped. Empty frames are dropped because h2 closes a
+/// connection once it has received a hundred of them in total, however old the connection is.
 const MAX_EMPTY: usize = 100;
 
 /// A small frame that has arrived as a whole.
@@ -86,7 +87,8 @@ impl Joiner {
         to + bytes.len() - from
     }
 
-    /// Encodes a run of adjacent small frames as few frames for each stream. The order among streams has no
+    /// Encodes a run of adjacent small frames anew, with as few frames as possible for each stream. The
+    /// frames are sorted by stream, which is allowed because the order among different streams has no
     /// meaning.
     fn joined(&mut self, bytes: &[u8], run: &mut [Small]) -> Vec<u8> {
         let mut joined = Vec::with_capacity(run[run.len() - 1].payload.end - run[0].start());

@@ -1,14 +1,15 @@
 //! Closes connections that ping too often, by the rules of Go's gRPC server, which are etcd's.
 //!
-//! h2 does not report the pings that it acknowledges. So this layer below it reads the headers of all frames.
-//! It changes no bytes, and sends a frame of its own between two others when it closes a connection.
+//! h2 does not report the pings that it acknowledges. So this layer, between h2 and the socket, reads the
+//! header (`Head`) of every HTTP/2 frame. It changes no bytes. When it closes a connection, it sends a GOAWAY
+//! frame of its own, unless one of h2's frames is only partly written.
 //!
 //! A ping is a strike if it comes within `--grpc-keepalive-min-time` of the one before. When the server sends
 //! data or headers, the strikes are reset, because gRPC clients send pings during a transfer to measure the
-//! bandwidth. After the third strike the client gets `too_many_pings`, and the connection is closed. etcd
-//! also counts pings within two hours of each other while there is no call. That rule would needlessly
-//! disconnect idle clients that use keep-alive, so here `--grpc-keepalive-min-time` applies with and without
-//! calls.
+//! bandwidth. After the third strike the client gets `too_many_pings`, and the connection is closed. etcd has
+//! a stricter rule while a connection has no call: a ping is then a strike if it comes within two hours of
+//! the one before. That rule would needlessly disconnect idle clients that use keep-alive, so here
+//! `--grpc-keepalive-min-time` applies with and without calls.
 
 use std::io;
 use std::pin::Pin;
@@ -36,7 +37,7 @@ struct PingCounter {
     last_stream: u32,
     last_ping: Option<Instant>,
     strikes: u32,
-    /// Whether data were sent since the last ping.
+    /// Whether the server has sent data or headers since the last ping.
     sent_data: bool,
 }
 

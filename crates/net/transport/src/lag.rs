@@ -31,7 +31,7 @@ const GATHER_TIME: Duration = Duration::from_millis(10);
 pub struct Lag {
     /// When the connection was given the last response.
     responded_at: Option<Instant>,
-    /// The waits for the connection since the queue was last short.
+    /// The total time for which the stream has waited for the connection since the queue was last short.
     waited: Duration,
     is_behind: bool,
 }
@@ -47,8 +47,9 @@ impl Lag {
         self.responded_at = Some(Instant::now());
     }
 
-    /// Records that the connection polls for the next response. If that response is ready at once, no call of
-    /// [`Lag::responded`] is needed.
+    /// Records that the connection polls for the next response, and counts the pause since the last response
+    /// as a wait. The poll also counts as the time of a response, so if the next response is ready at once,
+    /// no call of [`Lag::responded`] is needed.
     pub fn polled(&mut self) {
         let now = Instant::now();
         let pause = self.responded_at.replace(now).map_or(Duration::ZERO, |responded| now - responded);

@@ -8,9 +8,12 @@
 //!
 //! A *call* is a gRPC request, and a *page* is the response to any other HTTP request. A *head* is the
 //! method, path and headers of a request. The *budget* is the memory budget of the crate `admission`. A
-//! *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library. An `admission::Connection` is a
-//! connection's account in the budget: it records the memory that the connection holds, the bytes that it has
-//! received, and whether its socket is *blocked*, that is, had no room for the last write.
+//! *window* is an HTTP/2 flow-control window, and h2 is the HTTP/2 library. An `admission::Connection` is the
+//! budget's record of one connection. It has the memory that the connection holds, the bytes that the
+//! connection has received, and whether the socket is *blocked*, that is, had no room for the last write.
+//!
+//! A `QueueSender` accepts the connections of a `Port`, and puts them into a `Queue`. `Connections` takes
+//! them from there, and starts a task for each:
 //!
 //! ```text
 //! Port -> QueueSender: accepts -> Queue -> Connections: a task for each, on the threads of `executor-pool`:
@@ -34,7 +37,7 @@
 //! | `profile`, `thread_times` | `/debug/pprof/` |
 //! | `drain_body` | reads request bodies that the handler has left unread |
 //!
-//! Layers, from the socket to h2:
+//! The bytes of an HTTP/2 connection pass these layers between the socket and h2:
 //!
 //! | module | contents |
 //! |---|---|

@@ -9,8 +9,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 /// (`net.core.somaxconn`). If the backlog is full, a client's system retries after a second.
 const BACKLOG: i32 = 4096;
 
-/// Binds a socket and listens. As with Go's listeners, `0.0.0.0` includes all addresses of IPv6, unless the
-/// system has no IPv6 or the port is taken there.
+/// Binds a socket and listens. As in Go, a listener on `0.0.0.0` also listens on all IPv6 addresses. It
+/// listens on IPv4 only if the system has no IPv6, or if the port is taken for IPv6.
 pub fn bind(address: SocketAddr, reuse_address: bool, reuse_port: bool) -> io::Result<TcpListener> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         && let Ok(listener) =

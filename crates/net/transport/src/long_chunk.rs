@@ -1,9 +1,10 @@
-//! Sends several frames of a response body as one chunk of HTTP/1.1.
+//! Sends several frames of a response body as one chunk of HTTP/1.1, a *long chunk*. A *frame* is what one
+//! poll of the body returns.
 //!
-//! Some clients parse each chunk by itself, so a chunk must be a whole response. hyper makes a chunk of each
-//! frame, and a long response is never in memory as a whole. So the frames of such a chunk bypass hyper. They
-//! are written when hyper flushes the socket, which it does only after all its own bytes. Meanwhile the body
-//! is pending, so hyper adds none.
+//! Some clients parse each chunk by itself, so a chunk must be a whole message. hyper makes a chunk of each
+//! frame, but a long message cannot be one frame, because it is never in memory as a whole. So the frames of
+//! a long chunk bypass hyper. They are written when hyper flushes the socket, which it does only after it has
+//! written all its own bytes. Meanwhile the body is pending, so hyper adds no bytes.
 
 use std::io;
 use std::pin::Pin;
@@ -30,8 +31,8 @@ struct State {
 }
 
 impl LongChunk {
-    /// Makes the next `length` bytes of the body one chunk. Call it while the body is polled for the first of
-    /// them. The last of them must end a frame, and the body must have no exact size.
+    /// Makes the next `length` bytes of the body one chunk. Call it during the poll of the body that returns
+    /// the first of these bytes. The last byte must end a frame, and the body must have no exact size.
     pub fn begin(&self, length: usize) {
         let mut state = self.0.lock();
         assert!(length > 0 && state.left == 0, "{length} bytes begin before the last {}", state.left);

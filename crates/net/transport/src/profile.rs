@@ -6,8 +6,8 @@
 //! reports for each thread is compared with the thread's samples. The difference appears as an artificial
 //! stack below the thread's name.
 //!
-//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only these
-//! artificial stacks, and a comment with the reason.
+//! The crate `pprof` needs memory and a temporary file to sample stacks. If either is lacking, a profile has
+//! only the artificial stacks, and a comment with the reason.
 //!
 //! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths return "not
 //! implemented".
@@ -43,7 +43,7 @@ const MAX_LENGTH: Duration = Duration::from_secs(3600);
 const GO_ONLY_PROFILES: [&str; 8] =
     ["allocs", "block", "goroutine", "heap", "mutex", "symbol", "threadcreate", "trace"];
 
-/// Whether a profile is being made: there is one timer.
+/// Whether a profile is being made. The process has only one profiling timer, so profiles cannot overlap.
 static IS_PROFILING: AtomicBool = AtomicBool::new(false);
 
 /// The bytes that the next profile must allocate to sample stacks. The first profile needs two fixed-size
@@ -228,8 +228,8 @@ fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
 type Stack = (Vec<Vec<SourceLine>>, i64);
 
 /// Makes artificial stacks for the CPU time that threads have `used` but that no sample shows. That time is
-/// attributed to system calls, up to the thread's system time, and the remainder to a frame named `rest`.
-/// `sampled` has the names of threads and the counts of their samples.
+/// attributed to system calls, up to the thread's system time, and the remainder to a frame whose name is the
+/// parameter `rest`. `sampled` has the names of threads and the counts of their samples.
 fn unsampled<'a>(
     used: BTreeMap<String, Times>,
     sampled: impl Iterator<Item = (&'a str, i64)>,

@@ -1,10 +1,11 @@
-//! The CPU time of this process's threads, as the kernel counts it. Without `/proc` there is none.
+//! The CPU time of this process's threads, as the kernel counts it. Without `/proc`, no threads are found and
+//! all times are zero.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::time::Duration;
 
-/// The name under which the CPU time is listed of all threads that exited between two measurements.
+/// The thread name that stands for all threads that exited between two measurements.
 pub(crate) const ENDED: &str = "ended";
 
 /// CPU time.
@@ -33,7 +34,7 @@ impl ThreadTimes {
         ThreadTimes { process: read("/proc/self/stat").unwrap_or_default().1, threads: threads.collect() }
     }
 
-    /// The times since `then`, by the names of threads.
+    /// The CPU time used since the earlier measurement `then`, summed by thread name.
     pub(crate) fn since(&self, then: &ThreadTimes) -> BTreeMap<String, Times> {
         let mut names: BTreeMap<String, Times> = BTreeMap::new();
         // The time of the process that no living thread accounts for is that of the threads that have exited.

@@ -12,12 +12,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stall::Stall;
 
-/// The most bytes that are read while writes are blocked. Each further request would add a response to those
-/// that wait.
+/// The most bytes that are read while writes are blocked. Reading then stops, since each further request
+/// would add another response that cannot be sent.
 const MAX_READ_WHILE_BLOCKED: usize = 64 << 10;
 
-/// After so many bytes in a row a read is pending once, so that the requests in them are started before more
-/// are read.
+/// After this many bytes have been read without a pause, one read returns `Pending`, so that the requests in
+/// these bytes are started before more are read.
 const MAX_READ_BEFORE_YIELD: usize = 64 << 10;
 
 /// Counters of connections and their bytes.
@@ -40,7 +40,7 @@ pub(crate) struct Counted<T> {
     budget: Option<Budget>,
     /// Counts the seconds for which writes have been blocked.
     stall: Stall,
-    /// The bytes that were read since writes are blocked.
+    /// The bytes that have been read since writes became blocked.
     read_while_blocked: usize,
     /// The bytes that were read since a read was last pending.
     read_since_yield: usize,
@@ -78,8 +78,8 @@ impl<T> Counted<T> {
     }
 
     /// Makes the socket follow its task when the task moves to another thread. `thread` is the thread whose
-    /// runtime polls the socket now, and `reregister` moves the socket to the current runtime. Without that,
-    /// each request would wake both the old and the new thread.
+    /// runtime polls the socket now, and `reregister` moves the socket to the current runtime. If the socket
+    /// stayed behind, each request would wake both the old and the new thread.
     pub(crate) fn following(mut self, thread: usize, reregister: fn(&mut T) -> io::Result<()>) -> Self {
         (self.thread, self.reregister) = (thread, reregister);
         self

@@ -5,10 +5,10 @@
 //! stream. But a proxy may have one buffer for all streams of a client. Unread requests fill that buffer, and
 //! block the uploads whose memory they wait for.
 //!
-//! **Idea.** When the uploads that it waits for stop advancing, a waiting request is read too, which frees
-//! the proxy's buffer. It keeps its place in the queue of requests that wait for memory. If the uploads of
-//! its connection stay stopped, and the budget for waiting requests (`Resource::Queue`) has no room for the
-//! whole request, it is refused.
+//! **Idea.** When the uploads stop advancing, a request that waits for their memory is read too, which frees
+//! the proxy's buffer. The request keeps its place in the queue of requests that wait for memory. If the
+//! uploads of its connection stay stopped, and the budget for waiting requests (`Resource::Queue`) has no
+//! room for the whole request, it is refused.
 //!
 //! Each connection, and the budget as a whole, has [`Arrivals`] counters: `open` is the number of uploads,
 //! and `steps` grows whenever data arrive. `stops` and `long_stops` grow whenever a waiting request finds
@@ -26,15 +26,17 @@ use tonic::Status;
 use crate::RequestBody;
 use crate::stall::Stall;
 
-/// How often a waiting request checks the uploads. After one tick without progress it is read into spare
-/// memory, if there is any. It is not refused yet, since a long round trip can cause such a pause too.
+/// The interval at which a waiting request checks the uploads. After one tick without progress the request is
+/// read into spare memory, if there is any. It is not refused yet, since a long round trip can cause such a
+/// pause too.
 const TICK: Duration = Duration::from_millis(100);
 
 /// After this many ticks without progress on its own connection, a waiting request is read, or refused if
 /// memory is short.
 const BLOCKED_TICKS: u32 = 20;
 
-/// A client counts as distant, and gets wider windows, if each window of a request needs this long to arrive.
+/// A client counts as distant, and gets wider windows, if its request needs at least this long for each
+/// window's worth of bytes.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// This many bytes on a connection count as progress for all its uploads, which take turns on the link. Pings
@@ -58,9 +60,10 @@ pub async fn wait_for_memory<T>(
     }
     let mut read_so_far = Vec::new();
     let read_ahead = async {
-        let _room = Box::pin(room_once_blocked(budget, connection, body, beyond_window)).await?;
+        let _permit = Box::pin(reserve_once_blocked(budget, connection, body, beyond_window)).await?;
         read_so_far.reserve_exact(length);
-        // A body that has failed also ends early for its next reader.
+        // An error only ends this loop, and need not be kept: the next reader of the body finds that it ends
+        // early.
         while read_so_far.len() < length
             && let Some(Ok(frame)) = body.frame().await
         {
@@ -78,8 +81,9 @@ pub async fn wait_for_memory<T>(
     outcome
 }
 
-/// Reserves `bytes` in the queue, once the uploads that this request waits for have stopped.
-async fn room_once_blocked(
+/// Waits until the uploads whose memory this request needs have stopped. Then reserves `bytes` of the budget,
+/// into which the request can be read while it waits.
+async fn reserve_once_blocked(
     budget: &Budget,
     connection: &Connection,
     body: &mut RequestBody,
@@ -190,7 +194,7 @@ impl Drop for Upload {
         if let Some(per_window) =
             self.began.elapsed().checked_div((self.arrived / self.budget.stream_window()) as u32)
         {
-            // Fixes the size of this connection's windows, unless an earlier upload has done so.
+            // Sets the final size of this connection's windows, unless an earlier upload has done so.
             self.budget.settle_window(&self.connection, per_window >= DISTANT_ROUND_TRIP);
         }
     }

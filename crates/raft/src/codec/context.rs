@@ -1,6 +1,8 @@
 //! The context bytes of heartbeats and reads, which carry this crate's extensions of etcd's protocol.
 //!
-//! Each number has eight bytes, big-endian. Parts in brackets are optional.
+//! Each number has eight bytes, big-endian. A quoted text is a *tag*, and parts in brackets are optional. A
+//! `run` is four numbers that summarize one term of the log, and `version` grows whenever the leader's runs
+//! change. `n` counts the repeated items, and in the last row also the optional term.
 //!
 //! | Variant | Bytes | Length |
 //! |---|---|---|
@@ -17,8 +19,8 @@
 //!   a leader treats the request as an ordinary read. A leader of etcd before 3.7 also sends a read's context
 //!   in its heartbeats.
 //! - The response to a heartbeat is its exact echo, unless the leader has shown *in this term* that it knows
-//!   the variant. etcd 3.7 reads the first eight bytes as the number of a round, so a tag there would confirm
-//!   all its later reads.
+//!   the variant. A leader of etcd 3.7 reads the first eight bytes as the number of a read round. It would
+//!   take a tag there for a huge number, and so regard all its later read rounds as confirmed.
 
 use crate::history::{Run, Terms};
 use crate::message::Context;
@@ -37,8 +39,8 @@ pub(crate) enum HeartbeatContext {
     /// ([`crate::History`]), with one *run* per term. A response may add the index up to which the follower
     /// has `synced` its log.
     Round { number: u64, terms: Option<Terms>, synced: Option<Index> },
-    /// The leader has synced its log up to this index. A follower responds only if it does not use
-    /// announcements.
+    /// The leader has synced its log up to this index. A follower that uses announcements sends no response.
+    /// Any other follower responds as to an ordinary heartbeat.
     Announcement(Index),
     /// An empty context, or one from another implementation.
     Opaque(Context),
@@ -52,8 +54,8 @@ pub(crate) enum ReadContext {
     /// The confirmation names the follower and its term, because the message has no term and may be forwarded
     /// again.
     Forwarded { incarnation: u64, number: u64, confirmation: Option<(NodeId, Term)> },
-    /// The request, with this number, of a member that has lost entries: the leader is to forget what that
-    /// member has acknowledged.
+    /// A member that has lost entries asks the leader to forget what that member has acknowledged. The field
+    /// is the number of the request.
     Recovery(u64),
     /// Asks for the end of the log, if the receiver has these incoming and outgoing voters. The response adds
     /// `last_term`.

@@ -1,7 +1,10 @@
-//! Messages as bytes. Fields that are zero are not written, except for those that every message has; etcd's
-//! readers accept both, and its writers differ between versions. The numbers in this file are the field
-//! numbers of `raftpb.Message`, which [`RawMessage::read`] lists by name, and its message types. A [`Head`]
-//! is a small buffer of encoded fields.
+//! Messages as bytes. A field that is zero is omitted, except for the type, the receiver, the sender and the
+//! term. etcd reads a zero field whether it is written or omitted, and its versions differ in which they do.
+//! The literals in this file are the field numbers of `raftpb.Message`, which [`RawMessage::read`] lists by
+//! name, and the values of `raftpb.MessageType`, which [`type_number`] lists.
+//!
+//! A [`Head`] is a small buffer of encoded fields. Its method `number` always adds a field, `some` adds a
+//! field unless the value is zero, and `length` adds only the tag and the length of a field of bytes.
 
 use super::state::bounded;
 use super::{DecodeError, Fields, Head, Value, entry_head};
@@ -129,7 +132,8 @@ fn put_entries(put: &mut impl FnMut(&[u8]), entries: &[Entry]) {
     }
 }
 
-/// A context travels as the data of a lone entry.
+/// Writes the context of a read request or its response, which travels as the data (field 4 of
+/// `raftpb.Entry`) of the message's only entry.
 fn put_context_entry(put: &mut impl FnMut(&[u8]), context: &[u8]) {
     let mut entry = Head::default();
     entry.length(4, context.len());
@@ -203,6 +207,7 @@ impl<'a> RawMessage<'a> {
         if (self.kind, self.to, self.from) == (HEARTBEAT, 0, 0) {
             return Err(DecodeError::Idle);
         }
+        // `bounded` refuses an index or a term that is implausibly large.
         for number in [self.term, self.log_term, self.index, self.commit, self.reject_hint] {
             bounded(number)?;
         }

@@ -1,7 +1,7 @@
 //! The protobuf encoding of what members send each other and write to their disks, as in `raftpb`.
 //!
-//! These are the messages of etcd's `raft.proto`, so a member of either kind reads what the other has sent or
-//! stored. Each type has `encode` and `decode`:
+//! These are the messages of etcd's `raft.proto`, so etcd and this crate can each read what the other has
+//! sent or stored. Each type has `encode` and `decode`:
 //!
 //! | type | message of `raftpb` |
 //! |---|---|
@@ -34,8 +34,8 @@
 //!
 //! # Without copies
 //!
-//! [`write_message`] hands out the pieces of a message one after the other, payloads as they lie in memory.
-//! An entry is its [`entry_head`] and then its payload.
+//! [`write_message`] passes an encoded message to its caller piece by piece, without copying the payloads. An
+//! encoded entry is its [`entry_head`], followed by its payload.
 
 mod context;
 mod message;
@@ -57,7 +57,7 @@ pub enum DecodeError {
     Malformed,
     /// The type of the message is unknown, or one that members do not send.
     MessageType(u64),
-    /// A heartbeat without sender and receiver, which keeps an idle stream of etcd's open.
+    /// A heartbeat without sender and receiver. etcd sends it to keep an idle stream open.
     Idle,
     /// The fields contradict each other, or have values that no member writes.
     Senseless(&'static str),

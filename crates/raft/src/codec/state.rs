@@ -1,5 +1,6 @@
-//! Entries, hard states and snapshots as bytes. The numbers are the field numbers of `raftpb`'s messages. A
-//! [`Head`] is a small buffer of encoded fields, and [`Fields`] iterates over the fields in encoded bytes.
+//! Entries, hard states and snapshots as bytes. The literal numbers in the code are the protobuf field
+//! numbers of etcd's `raftpb` messages. A [`Head`] is a small buffer of encoded fields, and [`Fields`]
+//! iterates over the fields in encoded bytes.
 
 use super::{DecodeError, Fields, Head, Value, put_bytes, put_number};
 use crate::types::{
@@ -22,7 +23,7 @@ pub fn entry_head(entry: &Entry) -> Head {
 /// The term and index of an encoded entry, whose payload is skipped.
 ///
 /// # Errors
-/// If this is no entry.
+/// If the bytes are not an entry.
 pub fn entry_place(bytes: &[u8]) -> Result<(Term, Index), DecodeError> {
     let (entry, _) = read_entry(bytes)?;
     Ok((entry.term, entry.index))
@@ -65,7 +66,7 @@ impl Entry {
     /// Reads a `raftpb.Entry`.
     ///
     /// # Errors
-    /// If the bytes are not an entry, or if it has fields that this type could not keep.
+    /// If the bytes are not an entry, or have unknown fields, which this type would lose.
     pub fn decode(bytes: &[u8]) -> Result<Entry, DecodeError> {
         let (entry, payload) = read_entry(bytes)?;
         Ok(if payload.is_empty() { entry } else { Entry { data: payload.into(), ..entry } })

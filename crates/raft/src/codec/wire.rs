@@ -3,10 +3,11 @@
 use super::DecodeError;
 use std::ops::Deref;
 
-/// Room for seven numbers of any size.
+/// The bytes of a [`Head`]. Seven fields fit, each with a key of one byte and a varint of up to ten.
 const CAPACITY: usize = 80;
 
-/// The first fields of a message, without an allocation. Field numbers are below 16.
+/// The encoding of a message's first fields, in a fixed buffer that needs no allocation. Field numbers must
+/// be below 16, so that a field's key is one byte.
 #[derive(Clone, Copy, Debug)]
 pub struct Head {
     bytes: [u8; CAPACITY],
@@ -44,13 +45,14 @@ impl Head {
     /// Adds a field that is a number.
     ///
     /// # Panics
-    /// If more than seven are added.
+    /// If the buffer is full, which cannot happen with up to seven fields.
     pub fn number(&mut self, field: u8, value: u64) {
         self.push(field << 3);
         self.varint(value);
     }
 
-    /// Adds the key and the length of a field whose `bytes` the caller writes afterwards.
+    /// Adds the key and the length of a field that is `bytes` long. The caller writes its contents
+    /// afterwards.
     ///
     /// # Panics
     /// As [`Head::number`].

@@ -1,6 +1,7 @@
 //! Configuration changes, and their bytes.
 //!
-//! Raft decodes these entries and no others, since a leader refuses a change that does not fit.
+//! These are the only entries that Raft decodes. A leader has to read a change, in order to refuse one that
+//! is invalid in the current configuration.
 
 use crate::codec::{DecodeError, Fields, Value, put_bytes, put_number};
 use crate::types::{EntryKind, NodeId};
@@ -58,15 +59,15 @@ pub enum Transition {
 pub struct ConfChangeV2 {
     /// The way to the next configuration.
     pub transition: Transition,
-    /// The changes. None at all means to leave the joint configuration.
+    /// The changes. An empty list means that the cluster leaves the joint configuration.
     pub changes: Vec<Change>,
     /// Opaque to Raft.
     pub context: Arc<[u8]>,
 }
 
 impl Change {
-    /// `node` becomes a voter. Add it as a learner first, and promote it when it follows: a voter that cannot
-    /// be reached counts for the majority all the same.
+    /// `node` becomes a voter. Add it as a learner first, and promote it once it has caught up, because even
+    /// an unreachable voter counts when the size of a majority is computed.
     pub fn add_voter(node: NodeId) -> Change {
         Change { kind: ChangeKind::AddNode, node }
     }
@@ -110,8 +111,8 @@ impl ConfChangeV2 {
         }
     }
 
-    /// True if `data` encodes the other kind of change than `kind` states. Such bytes would decode without an
-    /// error, since unknown fields are skipped, and would change nothing.
+    /// True if `kind` states a `ConfChange` but `data` encodes a `ConfChangeV2`, or the reverse. Such bytes
+    /// would decode without an error, since unknown fields are skipped, and would change nothing.
     pub(crate) fn is_mistaken(kind: EntryKind, data: &[u8]) -> bool {
         let mut fields = Fields(data);
         // Fields 2 and 3 are numbers in a `ConfChange` (kind and member), and bytes in a `ConfChangeV2`
@@ -128,7 +129,7 @@ impl ConfChangeV2 {
     /// Decodes the payload of an entry of this type.
     ///
     /// # Errors
-    /// If the bytes are not of this type, or if this is no type of a configuration change.
+    /// If `data` is malformed, or if `kind` is not one of the two types of configuration change.
     pub fn decode(kind: EntryKind, data: &[u8]) -> Result<ConfChangeV2, DecodeError> {
         match kind {
             EntryKind::Normal | EntryKind::Unknown(_) => Err(DecodeError::Malformed),
@@ -165,8 +166,8 @@ impl ConfChangeV2 {
         if !self.context.is_empty() {
             put_bytes(&mut out, 3, &self.context);
         }
-        // Without changes and context it must be the empty message, as etcd's Raft writes it to leave a joint
-        // configuration.
+        // A change that leaves a joint configuration and has no context must be encoded as zero bytes, as
+        // etcd's Raft encodes it.
         if self.leaves_joint() && self.context.is_empty() { Vec::new() } else { out }
     }
 }

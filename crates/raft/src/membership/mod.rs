@@ -2,8 +2,8 @@
 //!
 //! A simple change adds or removes at most one voter, so that the old majority and the new one overlap. Any
 //! other change goes through a joint configuration, in which both the old majority (`voters_outgoing`) and
-//! the new one (`voters`) must agree. An empty change leaves it. Raft and the state machine both compute the
-//! next configuration with [`ConfState::changed`], so they get the same one.
+//! the new one (`voters`) must agree. An empty change ends the joint configuration. Raft and the state
+//! machine both compute the next configuration with [`ConfState::changed`], so they get the same one.
 
 mod change;
 
@@ -76,8 +76,8 @@ impl ConfState {
         sorted([&self.voters[..], &self.voters_outgoing, &self.learners].concat())
     }
 
-    /// The voters of the new majority and those of the old one, which are none unless the configuration is
-    /// joint.
+    /// The voters of the new majority, and the voters of the old one. The second list is empty unless the
+    /// configuration is joint.
     pub fn sides(&self) -> [&[NodeId]; 2] {
         [&self.voters, &self.voters_outgoing]
     }

@@ -1,8 +1,8 @@
 //! The candidate: two rounds of requests.
 //!
 //! The first round, the pre-vote, changes no state anywhere: it asks whether this member would be elected in
-//! the next term. Only a member that would win goes on to the second round, which raises the term of all.
-//! Otherwise both rounds are alike.
+//! the next term. Only a member that would win goes on to the second round, the real election, which raises
+//! the term of all members. Otherwise both rounds are alike.
 
 use super::Role;
 use crate::message::{Body, Message, VoteRequest};
@@ -40,7 +40,8 @@ impl Round {
 }
 
 impl Role {
-    /// Counts the election timeout of a follower or candidate.
+    /// Advances the election timer of a follower or candidate by one tick, and campaigns if the timer
+    /// expires.
     pub(crate) fn tick_election(&mut self, state: &mut State) {
         if let Role::Follower(follower) = self {
             follower.age_forwarded_reads(state);
@@ -77,8 +78,10 @@ impl Role {
         timeout + if state.declines { 2 * election_ticks } else { 0 }
     }
 
-    /// Schedules this member's campaign to replace `gone`. Preferred leaders come first, then voters with
-    /// lower IDs. Two ticks are enough for each candidate's requests to arrive before the next one starts.
+    /// Schedules this member's campaign after the process of the leader `gone` has ended. The voters campaign
+    /// one after the other: preferred leaders first, and then in the order of their IDs. The gap of
+    /// `CAMPAIGN_GAP_TICKS` is enough for one candidate's requests to arrive before the next candidate
+    /// starts.
     pub(crate) fn schedule_campaign(&mut self, state: &mut State, gone: NodeId) {
         let me = state.config.id;
         let order = |id: NodeId| (state.preference(id), id);
@@ -86,9 +89,9 @@ impl Role {
         let members = state.membership.members();
         let rank = members.iter().filter(|id| before(id)).count() as u64;
         (state.election_elapsed, state.election_timeout) = (0, CAMPAIGN_GAP_TICKS * rank);
-        // Pre-votes are retried at this interval, once every member has had its turn. It is set even if no
-        // members are known yet, since a nonzero value also makes the next contact with a leader restore the
-        // normal timeout.
+        // Pre-votes are retried at this interval, in which every member has had its turn. The interval must
+        // be nonzero even if no members are known yet, because only then does the next contact with a leader
+        // restore the normal election timeout.
         state.prevote_retry = CAMPAIGN_GAP_TICKS * members.len().max(1) as u64;
         if rank == 0 && state.may_campaign() && !state.declines {
             let round = state.first_round();
@@ -96,9 +99,9 @@ impl Role {
         }
     }
 
-    /// Campaigns if this member may, or as soon as the committed configuration changes are applied: a quorum
-    /// of an older configuration might be none in the present one.
-    /// A campaign that has to wait is abandoned after `ticks`.
+    /// Campaigns if this member may. While committed configuration changes are not yet applied, the campaign
+    /// waits for them, since a quorum of the older configuration might not be a quorum of the present one. A
+    /// waiting campaign is abandoned after `ticks`.
     pub(crate) fn try_campaign(&mut self, state: &mut State, round: Round, ticks: u64) {
         if matches!(self, Role::Leader(_)) {
             return;
@@ -172,11 +175,13 @@ impl Role {
         pre: bool,
     ) {
         let Role::Candidate(candidate) = self else { return };
-        // `earlier_votes` has this member's own vote only if that is durable.
+        // During a pre-vote, a late vote can still win the timed-out election of this term. That requires
+        // this member's own vote to be durable, and only then is that vote in `earlier_votes`.
         if !pre && term == state.term && candidate.earlier_votes.contains_key(&state.config.id) {
             return self.count_late_vote(state, from, !reject);
         }
-        // Other responses to the other round, or of an earlier term, do not count.
+        // Any other response counts only if it belongs to the current round and term. A granted pre-vote
+        // carries the next term, and all other responses carry the current one.
         let round_fits = pre == (candidate.round == Round::Pre);
         let term_fits = term == if pre && !reject { state.term.next() } else { state.term };
         if round_fits && term_fits {

@@ -1,4 +1,8 @@
 //! The follower: accepts entries from the leader, and forwards proposals and reads to it.
+//!
+//! A follower that forms a quorum with its leader can use two *shortcuts* (`shortcuts.rs`). It commits
+//! entries on the leader's announcement. And it adds a *confirmation* of the leader's term to a forwarded
+//! read, so that the leader can respond without a round of heartbeats.
 
 use super::Role;
 use crate::codec::{HeartbeatContext, ReadContext};
@@ -18,8 +22,9 @@ pub(crate) struct Follower {
     /// An append of this leader has shown that both logs are equal up to here.
     matched: Index,
     /// The index up to which the leader has announced that its log is synced (`shortcuts.rs`). It is
-    /// forgotten with the term: the next leader may be etcd, which must get exact echoes (see
-    /// `codec/context.rs`).
+    /// forgotten with the term: after an announcement, this follower adds its own stable index to the
+    /// contexts of heartbeat responses, but the next leader may be etcd, which must get its contexts back
+    /// unchanged (see `codec/context.rs`).
     pub(crate) announced: Option<(Term, Index)>,
     /// True once this member has responded to a heartbeat of this leader.
     pub(crate) has_echoed: bool,
@@ -28,6 +33,7 @@ pub(crate) struct Follower {
 #[derive(Debug)]
 pub(crate) struct ForwardedRead {
     id: ReadId,
+    /// Identifies the read in the request to the leader and in the response.
     number: u64,
     /// The age of the read.
     ticks: u64,
@@ -79,8 +85,8 @@ impl Role {
                 follower.step_append(state, from, (prev_index, prev_term), entries, commit);
             }
             Body::Heartbeat { commit, context } => match HeartbeatContext::decode(&context) {
-                // The leader announces how far its log is synced. A follower that uses the quorum shortcuts
-                // commits what both have synced, and sends no response.
+                // The leader announces how far its log is synced. A follower that uses the shortcuts
+                // (`counts_itself`) commits what both have synced, and sends no response.
                 HeartbeatContext::Announcement(index) if state.counts_itself() => {
                     follower.announced = follower.announced.max(Some((state.term, index)));
                     follower.commit_announced(state);
@@ -92,6 +98,7 @@ impl Role {
                 }
             },
             Body::Snapshot(snapshot) => state.step_snapshot(from, snapshot),
+            // The leader transfers its leadership, which this member accepts unless it `declines` to lead.
             // The leader knows that this log is complete, so there is no pre-vote (thesis §3.10).
             Body::TimeoutNow if !state.declines => {
                 self.try_campaign(state, Round::Real { transfer: true }, state.config.election_ticks);
@@ -106,8 +113,9 @@ impl Role {
         }
     }
 
-    /// Handles proposals of another member. A follower forwards them unless they came from its leader;
-    /// otherwise they are lost, as any message may be.
+    /// Handles proposals of another member. A leader appends them. A follower forwards them to its leader,
+    /// unless they came from that leader or forwarding is off. In all other cases they are lost, as any
+    /// message may be.
     pub(crate) fn step_proposals(&mut self, state: &mut State, from: NodeId, entries: Vec<Entry>) {
         state.dirty = true;
         match self {
@@ -116,7 +124,8 @@ impl Role {
                 for Entry { kind, data, .. } in entries {
                     let refused = leader.append(state, kind, data);
                     // An empty entry takes the place of the refused change, as in etcd. It does not help the
-                    // proposer, which waits for its own entry, but it keeps both logs alike.
+                    // proposer, which waits for its own entry, but the log is then the same as an etcd
+                    // leader's would be.
                     if let Err(
                         DropReason::ConfChangePending
                         | DropReason::ConfChangeInvalid
@@ -189,7 +198,8 @@ impl Follower {
         entries: Vec<Entry>,
         commit: Index,
     ) {
-        // Committed entries match any leader's: the message is old.
+        // An append that begins below the commit index is old. Committed entries match those of any leader,
+        // so the commit index is acknowledged.
         if prev.0 < state.log.commit() {
             let index = state.log.commit();
             return state.promise(from, Body::AppendResponse { index, reject: None });
@@ -206,8 +216,10 @@ impl Follower {
         state.promise(from, Body::AppendResponse { index: prev.0, reject });
     }
 
-    /// Forwards a read to the leader. The leader returns the context, which identifies this process, so that
-    /// a response to an earlier process of this member is not mistaken for the response to this read.
+    /// Forwards a read to the leader. Returns false if there is no leader, or if too many reads wait. The
+    /// request has a context that identifies this process (`incarnation`), and the leader's response repeats
+    /// it, so that a response to an earlier process of this member is not mistaken for the response to this
+    /// read.
     pub(crate) fn forward_read(&mut self, state: &mut State, id: ReadId) -> bool {
         let Follower { leader: Some(leader), forwarded, .. } = self else { return false };
         if forwarded.len() >= state.config.limits.reads {
@@ -230,8 +242,9 @@ impl Follower {
     /// Handles the response to a forwarded read. Returns false if it shows that the leader lacks committed
     /// entries.
     fn step_read_response(&mut self, state: &mut State, read: &ReadContext, index: Index) -> bool {
-        // A read index names an entry of the leader's term. If an older entry is committed in its place, the
-        // logs conflict, and the leader's next append shows that.
+        // A read index names an entry of the leader's term. If an entry of an older term is committed here at
+        // that index, the logs conflict. The response is then ignored, and the leader's next append reveals
+        // the conflict.
         let commit = state.log.commit();
         if index <= commit && state.log.term(commit).is_some_and(|term| term < state.term) {
             return true;
@@ -268,8 +281,9 @@ impl Follower {
         });
     }
 
-    /// Drops reads that have not ended in time: messages get lost. A read that waits for the commit of its
-    /// index is repeated without the confirmation, so that a round of heartbeats can lower the index.
+    /// Drops reads that have not ended in time, since their messages may be lost. A read that waits for the
+    /// commit of its index is sent once more, without the confirmation. The leader then runs a round of
+    /// heartbeats, and may return a lower index.
     pub(crate) fn age_forwarded_reads(&mut self, state: &mut State) {
         let limit = state.read_ticks;
         let Follower { leader: Some(leader), forwarded, .. } = self else { return };

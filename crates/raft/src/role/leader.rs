@@ -56,15 +56,16 @@ struct Retiring {
 }
 
 impl Raft {
-    /// True if a quorum exists without `id`, so that its append may be delayed. The leader picks the members
-    /// that it needs for a quorum: first the last proposer, which waits for its entry, unless it is behind;
-    /// then the voters with most of the log, which have the least to write. If one of them becomes slow,
-    /// others soon have more of the log and replace it.
+    /// True if a quorum exists without `id`, so that the append to `id` may be delayed. The leader picks the
+    /// members that it needs for a quorum: first the last proposer, which waits for its entry (unless that
+    /// member lacks committed entries); then the voters with most of the log, which have the least to write.
+    /// If one of them becomes slow, others soon have more of the log and replace it.
     pub fn can_defer_append(&self, id: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let [voters, outgoing] = self.state.membership.sides();
-        // Never in a joint configuration, whose quorums need more members, nor while this member's own disk
-        // is behind, so that its copy does not count.
+        // No append is delayed in a joint configuration, whose quorums need more members. Nor is one delayed
+        // while the leader's own disk is behind, because the leader's copy then does not count towards the
+        // quorum.
         let own_copy_counts =
             voters.contains(&self.state.config.id) && self.state.log.stable() >= self.state.log.commit();
         if !outgoing.is_empty() || !own_copy_counts {
@@ -215,6 +216,7 @@ impl Leader {
                 return false;
             }
         }
+        // A member that declines the leadership tries to pass it on at every tick.
         if state.declines {
             self.offer_leadership(state);
         }
@@ -263,8 +265,8 @@ impl Leader {
         let index = state.log.last().next();
         if kind == EntryKind::Normal {
             // A proposal of any size is accepted if nothing else waits, and an empty one always.
-            let full = self.uncommitted + data.len() > state.config.limits.uncommitted_bytes;
-            if full && self.uncommitted > 0 && !data.is_empty() {
+            let exceeds_limit = self.uncommitted + data.len() > state.config.limits.uncommitted_bytes;
+            if exceeds_limit && self.uncommitted > 0 && !data.is_empty() {
                 return Err(DropReason::Backlog);
             }
         } else {
@@ -340,8 +342,8 @@ impl Leader {
         }
         if self.reads.wants_round() {
             let index = self.read_index(state);
-            // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by
-            // its stale reads.
+            // The assertion lets the planted bug `read-below-announced` pass, since
+            // `cairn check linearizability` must find it by its stale reads.
             let covers = self.progress.values().all(|one| one.announced.index <= index)
                 || planted::is("read-below-announced");
             assert!(covers, "the read index {index} is below what a follower may have committed");
@@ -359,15 +361,15 @@ impl Leader {
             true => newest,
             // Planted: read-without-round.
             false if planted::is("read-without-round") => newest,
-            // Planted: one-follower-confirms, which is right for three voters.
+            // Planted: one-follower-confirms. The bug shows only with more than three voters.
             false if planted::is("one-follower-confirms") => {
                 progress.values().map(|p| p.round).max().unwrap_or(0)
             }
             false => progress.get(&id).map_or(0, |p| p.round),
         };
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
-        // The assertion lets that planted bug pass, since `cairn check linearizability` must find it by its
-        // stale reads.
+        // The assertion is skipped for the planted bug `one-follower-confirms`, since
+        // `cairn check linearizability` must find that bug by its stale reads.
         if self.reads.is_waiting_for(confirmed) && !planted::is("one-follower-confirms") {
             let has_echoed =
                 |id| Some(id == me || progress.get(&id).is_some_and(|one| one.round >= confirmed));
@@ -393,8 +395,8 @@ impl Leader {
         });
     }
 
-    /// Names the successor of a removed leader, once a quorum knows that its removal is committed. Returns
-    /// true if this member must then step down.
+    /// Makes a removed leader tell its successor to campaign, once a quorum knows that the removal is
+    /// committed or an election timeout has passed. Returns true if this member must then step down.
     fn retire(&mut self, state: &mut State) -> bool {
         let read_index = self.read_index(state);
         let Some(Retiring { index, ticks, round }) = &mut self.retiring else { return false };
@@ -405,8 +407,8 @@ impl Leader {
             // starts once a quorum has the removal.
             None => {
                 let matched = |id| progress.get(&id).map_or(0, |p| p.matched.0);
-                let known = state.log.matches(state.log.commit(), state.term);
-                if known && reached_jointly(sides, matched) >= index.0 {
+                let has_committed_in_term = state.log.matches(state.log.commit(), state.term);
+                if has_committed_in_term && reached_jointly(sides, matched) >= index.0 {
                     *round = Some(self.reads.start_round(read_index));
                     self.broadcast_heartbeat(state);
                 }

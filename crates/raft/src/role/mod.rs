@@ -1,7 +1,7 @@
 //! The three roles. The state of a role exists only while a member has it.
 //!
-//! The methods of [`Role`] may change the role. Those of [`Leader`] and [`Follower`] cannot, and return what
-//! should follow.
+//! The methods of [`Role`] may change the role. The methods of [`Leader`] and [`Follower`] cannot, and
+//! instead return a value from which their caller learns that the role must change.
 
 mod candidate;
 mod follower;
@@ -50,8 +50,8 @@ impl Role {
     /// to be ignored.
     pub(crate) fn enter_term(&mut self, state: &mut State, message: &Message) -> bool {
         match &message.body {
-            // The sender was removed and does not know that. It cannot be a chosen successor, since leaders
-            // transfer only to members.
+            // The sender was removed from the cluster and does not know that. Even a request that claims a
+            // leadership transfer is refused, since leaders transfer only to members.
             Body::Vote(_) | Body::PreVote(_)
                 if self.is_led_by_member(state) && !state.membership.contains(message.from) =>
             {
@@ -63,8 +63,8 @@ impl Role {
             Body::Vote(VoteRequest { transfer: false, .. }) | Body::PreVote(_) if self.in_lease(state) => {
                 false
             }
-            // A pre-vote does not change the term, and the grant of one names the term of the election in
-            // question.
+            // A pre-vote request and a granted pre-vote carry the term of a future election, which no member
+            // has entered yet. So they are handled without adopting that term.
             Body::PreVote(_) | Body::PreVoteResponse(VoteReply { reject: false, .. }) => true,
             // One message raises the term by at most `TERM_LEAP`, so that no message can exhaust the terms.
             // Each further message raises it again, so correct members still reach the same term.
@@ -81,8 +81,9 @@ impl Role {
         }
     }
 
-    /// True if this member leads, or has had contact to a leader within the minimum election timeout. Needs
-    /// CheckQuorum.
+    /// True if this member leads, or has had contact to a leader within the minimum election timeout. Always
+    /// false without CheckQuorum. This "lease" only makes a member ignore vote requests, and is not used for
+    /// reads.
     fn in_lease(&self, state: &State) -> bool {
         let heard = match self {
             Role::Leader(_) => true,
@@ -95,14 +96,16 @@ impl Role {
     }
 
     /// Like [`Role::in_lease`], but only for a leader that is known to be a member. A member that joins the
-    /// cluster follows leaders which it does not know yet.
+    /// cluster may follow a leader that its own membership does not list yet, so that membership cannot show
+    /// that a sender was removed.
     pub(crate) fn is_led_by_member(&self, state: &State) -> bool {
         self.in_lease(state) && self.leader(state).is_some_and(|leader| state.membership.contains(leader))
     }
 
     /// Responds to a message of an earlier term. Most such messages are only late. But a leader or a
-    /// candidate that is still in that term must learn of the present one: with CheckQuorum, a member of a
-    /// higher term could otherwise neither follow that leader nor replace it.
+    /// candidate that is still in that term must learn of the present term. Otherwise this member could
+    /// neither follow that leader, whose term is lower, nor replace it, because with CheckQuorum the leader's
+    /// followers ignore vote requests.
     pub(crate) fn respond_to_older_term(&mut self, state: &mut State, message: &Message) {
         let must_report_term = state.config.check_quorum || state.config.pre_vote;
         match &message.body {
@@ -147,8 +150,8 @@ impl Role {
         // has this member's own term, so that the sender catches up.
         let term = if grant { term } else { state.term };
         if pre {
-            // The vote that is being written may still decide the current election, which a new one would
-            // abort.
+            // This member's vote is still being written to the disk, and may yet decide the current election.
+            // Granting the pre-vote could start a new election, which would abort the current one.
             if grant && state.is_writing_vote() {
                 return;
             }

@@ -23,6 +23,8 @@ impl Leader {
         for (id, progress) in &mut self.progress {
             while progress.has_room(window) || progress.wants_empty(log.commit()) {
                 let prev_index = progress.next.prev();
+                // A follower without any entry is joining the cluster. With `snapshot_for_joiners`, it gets a
+                // snapshot instead of the whole log.
                 if prev_index == Index(0) && state.config.snapshot_for_joiners {
                     if progress.active && progress.has_room(window) {
                         progress.await_snapshot(log.applied());
@@ -31,8 +33,9 @@ impl Leader {
                     break;
                 }
                 let Some(prev_term) = log.term(prev_index) else {
-                    // The entries in flight may be lost, and are no longer in memory. An empty append after
-                    // them finds out.
+                    // The entry at `prev_index` is no longer in memory. If the entries in flight seem to be
+                    // lost (`check_lost`), an empty append after them is sent: the follower rejects it if it
+                    // lacks them.
                     if let Flow::Replicate { check_lost: true, .. } = progress.flow
                         && let Some(prev_term) = progress.term_in_flight()
                     {
@@ -45,8 +48,8 @@ impl Leader {
                         state.out.messages.push(crate::Message { to: *id, from: me, term, body });
                     }
                     // The follower needs entries that only the disk may have. They are read only for a
-                    // follower that has responded lately. A member that `Raft::start` created reads no log
-                    // from disk, and sends a snapshot instead.
+                    // follower that has responded lately (`active`). A member that `Raft::start` created
+                    // (`state.started`) reads no log from disk, and sends a snapshot instead.
                     if state.started && progress.active && progress.has_room(window) {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
@@ -73,7 +76,8 @@ impl Leader {
     }
 
     /// Sends heartbeats to all, with the number of the present read round. The commit index in them covers
-    /// only entries that the receiver is known to have: its others may differ from the leader's.
+    /// only entries that the receiver is known to share with the leader, since the receiver's later entries
+    /// may differ from the leader's.
     pub(crate) fn broadcast_heartbeat(&mut self, state: &mut State) {
         let me = state.config.id;
         let term = state.term;
@@ -88,7 +92,9 @@ impl Leader {
             let known = if planted::is("commit-beyond-match") { state.log.last() } else { progress.matched };
             let commit = state.log.commit().min(known);
             progress.commit_sent = progress.commit_sent.max(commit);
-            // The summary of this log's terms is sent until the follower has echoed its current version.
+            // `terms` is a summary of this log's recent terms, which the follower compares with its own log.
+            // The summary is sent until the follower has echoed the summary's current version, which
+            // `progress.compared` records.
             let terms = state.log.history().and_then(|history| history.terms(progress.compared));
             let context = match (self.reads.context(), terms) {
                 (None, None) => Context::default(),
@@ -117,8 +123,9 @@ impl Leader {
             }
             Body::AppendResponse { index, reject: Some(Rejection { hint, hint_term }) } => {
                 progress.active = true;
-                // The follower has `hint_term` there, so this log can match only at entries with that term or
-                // a lower one. If memory has none, the search continues on disk.
+                // The follower's entry at `hint` has `hint_term`. So up to `hint`, the leader's log can match
+                // only at entries with that term or a lower one. If memory has no such entry, the search
+                // continues on disk.
                 let hint = match hint_term.0 {
                     0 => hint,
                     _ => state.log.last_not_above(hint, hint_term).0,
@@ -127,7 +134,8 @@ impl Leader {
             }
             Body::HeartbeatResponse { context } => {
                 let beat = HeartbeatContext::decode(&context);
-                // Only a follower that does not use announcements echoes one.
+                // A follower that understands announcements does not echo them. So an echoed announcement
+                // shows that this follower ignores them.
                 if let HeartbeatContext::Announcement(_) = beat {
                     progress.announced.is_ignored = true;
                     return;
@@ -157,8 +165,8 @@ impl Leader {
         }
     }
 
-    /// Sends entries that were read from the disk, if the follower still needs them. If the disk has none, it
-    /// gets a snapshot.
+    /// Sends entries that were read from the disk, if the follower still needs them. `prev` is the index and
+    /// the term of the entry before them. If the disk has no entries, the follower gets a snapshot.
     pub(crate) fn send_log(
         &mut self,
         state: &mut State,
@@ -176,11 +184,13 @@ impl Leader {
         if progress.reading.take_if(|after| *after == prev.0).is_none() {
             return;
         }
-        // The follower may need other entries by now.
+        // The read is dropped if the follower needs other entries by now, if the log in memory can serve it
+        // (`known`), or if its window is full.
         if progress.next_read() != prev.0 || known || !progress.has_room(window) {
             return;
         }
-        // The read may only be a step in the search for the last entry that can match the follower's log.
+        // The read may have been just one step in the search for the last entry that can match the follower's
+        // log. `narrow` returns false if that search must continue.
         if !progress.narrow((!entries.is_empty()).then_some(prev.1)) {
             return;
         }
@@ -203,9 +213,9 @@ impl Leader {
         if sent.is_some() {
             return;
         }
-        // A member refuses a snapshot whose configuration lacks it, so such a snapshot is not sent. A
-        // snapshot that ends before the log in memory begins is sent: the log on disk continues from there,
-        // and under load no snapshot might ever be recent enough.
+        // A member refuses a snapshot whose configuration does not list that member, so such a snapshot is
+        // not sent. An old snapshot is sent, however, even if it ends before the log in memory begins. The
+        // log on disk bridges the gap, and under load a recent enough snapshot might never exist.
         if !snapshot.meta.conf_state.contains(to) {
             return progress.snapshot_lost();
         }
@@ -228,7 +238,8 @@ impl Leader {
         }
     }
 
-    /// Gives up on snapshots that have had no report or acknowledgement for too long.
+    /// Treats a snapshot as lost if, for `snapshot_ticks` ticks, the caller has not reported its outcome and
+    /// the follower has not acknowledged it.
     pub(crate) fn tick_snapshots(&mut self, state: &State) {
         let limit = state.config.limits.snapshot_ticks;
         for progress in self.progress.values_mut() {

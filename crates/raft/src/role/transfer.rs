@@ -10,8 +10,9 @@ use crate::timing::MAX_DISK_DELAY;
 use crate::types::{Index, NodeId};
 use std::cmp::Reverse;
 
-/// A disk counts as faster if it needs at most a third of the time. Equal disks differ by a factor of up to
-/// two, because a write may have to wait for the sync before it.
+/// A disk counts as faster if it needs at most a third of the time. A smaller factor would not do: the
+/// measured times of equal disks differ by a factor of up to two, because a write may have to wait for the
+/// previous sync.
 const FASTER: u64 = 3;
 
 #[derive(Debug)]
@@ -24,9 +25,10 @@ pub(crate) struct Transfer {
 }
 
 impl Raft {
-    /// Transfers the leadership to a voter whose disk is known to be faster: it has more entries than this
-    /// member's, and made them durable in at most a third of the time. Returns true if there is one. For a
-    /// leader whose disk does not respond: if all disks are slow, nothing is gained, and it goes on leading.
+    /// Call this on a leader whose disk does not respond. It transfers the leadership to a voter whose disk
+    /// is known to be faster: the voter has more durable entries than this member, and made them durable in
+    /// at most a third of the time. If all disks are slow, a transfer would gain nothing, so this member goes
+    /// on leading. Returns true if a transfer was started.
     pub fn hand_over(&mut self) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let is_faster = |_, progress: &Progress| {
@@ -35,7 +37,8 @@ impl Raft {
                 && progress.silent < self.state.config.election_ticks
                 && FASTER * progress.latency.ticks() <= leader.latency.ticks()
         };
-        // A successor that has declined is tried again only if there is no other one.
+        // `offers.allows` is false for a while after a voter was offered the leadership. Such a voter is
+        // tried again only if there is no other faster one.
         let untried = leader.best_successor(&self.state, |id, progress| {
             is_faster(id, progress) && self.state.offers.allows(id)
         });
@@ -143,9 +146,10 @@ impl Leader {
         if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
             return;
         }
-        // The successor syncs up to three times: its current write, the rest of the log, and its vote. If
-        // this leader resumed appending before that, the successor would depose it and then lose the
-        // election.
+        // The transfer's timeout allows for three syncs of the successor: its current write, the rest of the
+        // log, and its vote. If this leader gave up and resumed appending earlier, the successor would depose
+        // it, and then lose the election for lack of the new entries. `sync` is the estimated duration of one
+        // sync, in ticks, and `MAX_DISK_DELAY` limits the extra time, in election timeouts.
         let election_ticks = state.config.election_ticks;
         let sync = progress.latency.ticks().min(self.latency.ticks()).saturating_sub(1);
         let ticks_left = election_ticks + (3 * sync).min(MAX_DISK_DELAY * election_ticks);

@@ -112,7 +112,7 @@ pub trait Member: Sized {
     /// The state of the state machine. Members that have applied the same entries must return the same text.
     fn state(&self) -> String;
 
-    /// A command for the state machine. `number` is another one each time.
+    /// A command for the state machine. `number` is different in each call.
     fn command(number: u64) -> Vec<u8> {
         number.to_string().into_bytes()
     }
@@ -121,7 +121,7 @@ pub trait Member: Sized {
 /// Runs the program with each of these seeds.
 ///
 /// # Panics
-/// At the first promise that is broken.
+/// At the first check that fails.
 pub fn check<M: Member>(seeds: Range<u64>) {
     for seed in seeds {
         if let Err(broken) = run::<M>(seed) {
@@ -133,7 +133,7 @@ pub fn check<M: Member>(seeds: Range<u64>) {
 /// Runs the program once.
 ///
 /// # Errors
-/// What was promised, and what is broken.
+/// One of the checks in the module's table has failed.
 pub fn run<M: Member>(seed: u64) -> Result<(), Broken> {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let name = format!("raft-testing-{}-{}", std::process::id(), RUNS.fetch_add(1, Ordering::Relaxed));
@@ -145,14 +145,14 @@ pub fn run<M: Member>(seed: u64) -> Result<(), Broken> {
     result.map_err(|what| Broken { seed, tick: world.now, what })
 }
 
-/// A promise that the program has broken.
+/// A check that the program has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     /// The seed that reproduces the failure.
     pub seed: u64,
     /// The time at which the failure was found, in ticks.
     pub tick: u64,
-    /// What was promised, and what is found instead.
+    /// What was expected, and what was found instead.
     pub what: String,
 }
 
@@ -261,7 +261,8 @@ impl<M: Member> World<M> {
             self.propose();
         }
         if self.one_in(25) {
-            // A leader that is alone appends entries that the next one replaces.
+            // Isolates one member, preferably the leader, and sends it proposals. An isolated leader appends
+            // entries that the next leader must replace.
             let alone = if self.one_in(3) { None } else { self.leader() };
             let alone = alone.unwrap_or_else(|| self.any_member());
             let until = self.now + 5 + self.rng.below(80);
@@ -370,6 +371,7 @@ impl<M: Member> World<M> {
             // undone.
             if !images.is_empty() {
                 let last = images.swap_remove(self.rng.below(images.len() as u64) as usize);
+                // `sent` is the number of messages that the member had produced by that write.
                 messages.truncate(last.sent);
                 last.files.write(&self.home(id)).map_err(|error| error.to_string())?;
             }
@@ -456,8 +458,9 @@ impl<M: Member> World<M> {
 }
 
 impl Raft {
-    /// Derives this member's random numbers from a seed, and makes its limits small, so that they are
-    /// reached.
+    /// Prepares this member for the simulator. Its random numbers derive from `seed`. It keeps only
+    /// `catch_up_entries` applied entries in memory, so that lagging members need snapshots. `witness` copies
+    /// its files whenever it reports a write as durable.
     fn simulate(&mut self, seed: u64, catch_up_entries: u64, witness: Witness) {
         self.state.rng = Rng::new(seed);
         self.state.incarnation = self.state.rng.next();

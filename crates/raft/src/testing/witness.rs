@@ -1,5 +1,6 @@
 //! Copies a member's files whenever the member reports a write as durable, and compares what a restart would
-//! find there with what the member has promised.
+//! find there with what the member has promised. A [`Promise`] here is the term, vote and log that were
+//! reported as durable, not a message that Raft holds back.
 
 use crate::log::Log;
 use crate::raft::Raft;
@@ -13,7 +14,7 @@ use std::{fs, io};
 pub(crate) struct Witness {
     directory: PathBuf,
     images: Vec<CrashImage>,
-    /// Messages that raft has returned since the last call of [`Witness::take`].
+    /// The number of messages that Raft has returned for sending since the last call of [`Witness::take`].
     sent: usize,
 }
 
@@ -31,10 +32,11 @@ pub(crate) struct CrashImage {
 pub(crate) struct Promise {
     write: PersistId,
     hard_state: HardState,
-    /// The last durable entry, and those before it that memory has.
+    /// The index and the term of the last durable entry.
     last: (Index, Term),
+    /// The entries that the log had in memory. Only those up to `last` are promised.
     entries: Vec<Entry>,
-    /// True if no other write is under way, so that there must be nothing else.
+    /// True if no other write is under way, so that a restart must find no entries after `last`.
     is_only_write: bool,
 }
 
@@ -54,6 +56,7 @@ impl Witness {
             hard_state: log.writes.durable(),
             last: (stable, log.term(stable).unwrap_or_default()),
             entries: log.slice(log.begin().next(), usize::MAX),
+            // Despite its name, `last_synced` is the last pending write that still needs a sync.
             is_only_write: log.writes.last_synced().is_none(),
         };
         let files = Files::read(&self.directory).unwrap_or_default();

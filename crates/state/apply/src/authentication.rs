@@ -11,9 +11,9 @@ use crate::rejection::Rejection;
 use crate::reply::AuthReply;
 
 impl Machine {
-    /// etcd 3.4 logs passwords in plain text. If `command` has such a password, replaces it by its hash, with
-    /// a salt that derives from the request `id` and the applied index. Hashing is slow, so it is skipped for
-    /// a command that will be rejected.
+    /// etcd 3.4 puts passwords into Raft entries in plain text. If `command` has such a password, replaces it
+    /// by its hash, with a salt that derives from the request `id` and the applied index. Hashing is slow, so
+    /// it is skipped for a command that will be rejected.
     pub(crate) fn hash_plain_password(&self, command: &mut Authentication, id: u64) {
         let exists = |name: &str| self.auth.read(|store| store.has_user(name));
         let (password, hashed) = match command {
@@ -85,8 +85,9 @@ impl Machine {
         Ok(reply?)
     }
 
-    /// Assigns a simple token to its user. The member that received the request checked the password and
-    /// generated the token's random part.
+    /// Applies a login: assigns the user a simple token, which is etcd's name for a token that members keep
+    /// in memory. The member that received the request checked the password and generated the token's random
+    /// part.
     fn token(
         &mut self,
         request: &InternalAuthenticateRequest,

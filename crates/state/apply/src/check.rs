@@ -193,10 +193,10 @@ impl<'a> End<'a> {
         }
     }
 
-    /// The greater of two ends.
+    /// Returns whichever of the two ends reaches further.
     fn later(self, other: Self) -> Self {
-        // The sort key of an end: no end sorts last, and for the same key an included end follows an excluded
-        // one.
+        // The sort key of an end: `Unbounded` sorts last, and for the same key an included end follows an
+        // excluded one.
         let place = |end| match end {
             End::Excluded(key) => (false, key, false),
             End::Included(key) => (false, key, true),

@@ -1,8 +1,8 @@
 //! The members of the cluster and its version.
 //!
 //! Both are in one value in memory, [`Cluster`], which only the applying thread changes. Each change returns
-//! the rows that make it durable in the same batch. The raft configuration is part of that value, so that it
-//! can be checked against the member list.
+//! the table ops that make it durable, in the same batch as its entry. The raft configuration is part of
+//! [`Cluster`] too, so that it can be checked against the member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,9 +30,9 @@ pub struct Cluster {
     pub members: BTreeMap<u64, Member>,
     /// The ids of removed members, which must not be used again.
     pub removed: BTreeSet<u64>,
-    /// The members that were removed for a repair and return under a new ID, by their former IDs. A member
-    /// that ran etcd or an earlier release at the time lacks this record, so consistency checks between
-    /// members must ignore it.
+    /// The repairs, by the ID of the member that each has removed. Such a member returns under a new ID. Any
+    /// member that ran etcd or an earlier release at the time of a removal lacks this record, so consistency
+    /// checks between members must ignore it.
     pub repairs: BTreeMap<u64, Repair>,
     /// The cluster version, as `major.minor.patch`; `None` until the first leader has set it.
     pub version: Option<String>,
@@ -52,7 +52,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// The version of the storage layout, which follows the cluster version. It is 3.5.0 for cluster versions
-    /// before 3.6, which store none.
+    /// before 3.6, which do not store a storage version.
     pub fn storage_version(&self) -> &str {
         self.version.as_deref().filter(|version| stores_storage_version(version)).unwrap_or("3.5.0")
     }
@@ -141,7 +141,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that the members' records and the raft configuration have the same voters and learners. The
+    /// Checks that the member list and the raft configuration have the same voters and learners. The
     /// error describes the difference.
     fn check_conf_state(&self) -> Result<(), String> {
         let ids = |learner| self.members.values().filter(move |m| m.is_learner == learner).map(|m| m.id);
@@ -162,12 +162,12 @@ impl Cluster {
         ))
     }
 
-    /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of
-    /// etcd store a promoted member as a learner, or keep the row of a removed member. Returns the changes of
-    /// the tables.
+    /// Changes the members of a received snapshot to match the raft configuration that came with that
+    /// snapshot: some versions of etcd store a promoted member as a learner, or keep the row of a removed
+    /// member. Returns the changes of the tables.
     ///
     /// # Errors
-    /// A member of the configuration has no record.
+    /// A member of the configuration is missing from the member list.
     pub(crate) fn match_conf_state(&mut self) -> Result<Vec<TableOp>, Failure> {
         let conf = self.conf_state.clone();
         let mut ops = Vec::new();
@@ -252,8 +252,8 @@ impl Cluster {
     /// learners.
     ///
     /// The limit is a flag of each member. It is not checked when entries are applied, because members with
-    /// different flags would get different configurations. etcd does check it then: see
-    /// [`crate::UndecidedConfChanges`].
+    /// different flags would get different configurations. etcd does check the limit when it applies an
+    /// entry: see [`crate::UndecidedConfChanges`].
     ///
     /// # Errors
     /// The rejection that applying the change would return, or [`Rejection::TooManyLearners`].

@@ -1,9 +1,10 @@
 //! Decodes the commands in log entries.
 //!
-//! All members must apply an entry in the same way. So an entry that this version cannot read is not
-//! rejected: the member stops with a description of the entry (etcd panics in that case). This does not
-//! happen in a cluster with a supported version, because later versions propose new commands only when all
-//! members support them. Unknown fields of known requests are ignored, as in etcd.
+//! All members must apply an entry in the same way. So a member must not skip or reject an entry that its
+//! version cannot read, while others may apply it. Instead it stops with a description of the entry (etcd
+//! panics in that case). This does not happen in a cluster with a supported version, because later versions
+//! propose new commands only when all members support them. Unknown fields of known requests are ignored, as
+//! in etcd.
 
 use std::sync::Arc;
 
@@ -135,6 +136,7 @@ impl Command {
     }
 
     /// The command's label in etcd's metrics. etcd has no label for `AuthStatus`, which counts as unknown.
+    /// Cairn's own commands get one of etcd's labels too.
     pub(crate) fn op(&self) -> Op {
         match self {
             Self::Range(_) => Op::Range,
@@ -189,8 +191,9 @@ pub(crate) struct Request {
 /// A description of what this version does not support.
 pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     let without_caller = |id, command| Request { id, caller: Caller::default(), command };
-    // A plain v2 request never decodes as an `InternalRaftRequest`: the string in its second field is
-    // not a valid message. No request waits for it.
+    // An entry may also be a plain request of etcd's v2 API, without an `InternalRaftRequest` around it. Such
+    // an entry always fails to decode here, because the string in its second field is not a valid message. No
+    // client waits for a v2 request, so its id is 0.
     let Ok(mut request) = raft_request::decode(Bytes::from_owner(Arc::clone(data))) else {
         return match v2::decode_plain(data) {
             Some(request) => Ok(without_caller(0, v2::command(&request)?)),

@@ -26,7 +26,7 @@ pub(crate) fn all(reader: &impl Reader, compares: &[Compare]) -> Result<bool, Re
 }
 
 /// Whether one comparison holds for every key in its range. If the range has no keys, a comparison of values
-/// fails, and any other comparison is made against zero.
+/// is false, and any other comparison uses zero as the key's version, revision or lease.
 fn holds(reader: &impl Reader, compare: &Compare) -> Result<bool, ReadFailure> {
     // The index holds everything but values.
     let needs_value = CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value);
@@ -76,7 +76,8 @@ fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
     }
 }
 
-/// Compares one key. A missing value counts as empty. As in etcd, both sides are equal for an unknown target.
+/// Whether the comparison holds for one key. If the request has no value to compare with, the empty value is
+/// used. As in etcd, both sides count as equal if the target is unknown.
 fn holds_for_key(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match number(compare) {
         Some((field, other)) => {
@@ -94,7 +95,7 @@ fn holds_for_key(compare: &Compare, kv: &KeyValue) -> bool {
 }
 
 /// For a comparison of numbers: the position of its target among version, create revision, mod revision and
-/// lease, and the number to compare it with. A missing number counts as zero.
+/// lease, and the number to compare it with. If the request has no such number, zero is used.
 fn number(compare: &Compare) -> Option<(usize, i64)> {
     Some(match (CompareTarget::try_from(compare.target).ok()?, compare.target_union.as_ref()) {
         (CompareTarget::Version, Some(&TargetUnion::Version(version))) => (0, version),
@@ -109,8 +110,8 @@ fn number(compare: &Compare) -> Option<(usize, i64)> {
     })
 }
 
-/// Whether a comparison holds if the key's field is less than, equal to, or greater than the operand, in this
-/// order.
+/// The result of a comparison in three cases, in this order: the key's field is less than the operand, equal
+/// to it, or greater than it.
 struct Accepted([bool; 3]);
 
 impl Accepted {

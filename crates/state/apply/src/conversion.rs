@@ -100,8 +100,8 @@ impl StoredMembers {
         self.conf_state.as_ref().is_some_and(|conf| conf.learners.contains(&NodeId(id)))
     }
 
-    /// Whether raft has this ID as a learner while its row lists it as a voter. That is the trace of the
-    /// update that makes etcd refuse a promotion: see [`Self::has_learner`].
+    /// Whether raft has this ID as a learner while its row lists it as a voter. An update of a learner's peer
+    /// URL leaves this mismatch, and etcd then refuses to promote the learner: see [`Self::has_learner`].
     fn lists_learner_as_voter(&self, id: u64) -> bool {
         self.has_learner(id) && self.rows.members.get(&id).is_some_and(|row| !row.is_learner)
     }
@@ -127,8 +127,9 @@ impl Membership {
         Some(Membership { cluster, ..Membership::default() })
     }
 
-    /// Applies the next entry, which is at or below the database's index. Returns true if the entry is
-    /// [undecided](UndecidedConfChanges), or if etcd has refused what Cairn would apply.
+    /// Applies the next entry, which is at or below the database's index. Returns true in two cases: the log
+    /// alone does not show whether etcd applied the entry (it is [undecided](UndecidedConfChanges)), or etcd
+    /// has refused an entry that Cairn would apply.
     ///
     /// # Errors
     /// A configuration change that this version cannot read.
@@ -167,9 +168,11 @@ impl Membership {
         self.follow_with(entry, |_| max_learners > 0, query_evidence, |id| stored.lists_learner_as_voter(id))
     }
 
-    /// Applies an entry, corrected if necessary, and returns the correction. The three callbacks take a
-    /// member ID: whether etcd may have allowed a first learner, what etcd shows about the ID, and whether
-    /// etcd refuses to promote it.
+    /// Applies an entry with the outcome that it has in etcd. If Cairn's outcome would differ, a replacement
+    /// entry (the *correction*) is applied instead, and is returned. The three callbacks take the member ID
+    /// in the entry. `allows_one` is false if etcd's limit on learners may be 0, `query_evidence` returns
+    /// what etcd's data shows about the ID, and `refuses_promotion` is true if etcd refuses to promote that
+    /// member.
     fn follow_with(
         &mut self,
         entry: &Entry,
@@ -226,8 +229,8 @@ impl Membership {
         };
         let replayed = describe(&self.cluster.conf_state);
         let recorded = describe(conf_state);
-        // A restore writes the entries of the initial members and the rows, but leaves the old cluster's
-        // configuration.
+        // etcd's restore writes the new cluster's initial members to the log and to the buckets, but leaves
+        // the old cluster's Raft configuration in the database.
         let is_restored = self.changed_in == Some(Term(1)) && replayed == describe(&stored.rows.conf_state);
         if replayed == recorded || is_restored {
             return Ok(self);
@@ -284,8 +287,8 @@ pub fn is_v2(entry: &Entry) -> bool {
         }
 }
 
-/// Writes the state in `body`, etcd's database at this index and term, durably to `backend`, which must be
-/// new, with these members.
+/// Converts `body`, which is etcd's database at `index` and `term`, and writes the result durably to
+/// `backend`, which must be new. `members` replaces the members that the database records.
 ///
 /// # Errors
 /// The body is damaged or of a cluster with a later version, or the disk failed.

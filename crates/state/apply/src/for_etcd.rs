@@ -35,8 +35,8 @@ pub struct Translated {
     pub is_alone: bool,
 }
 
-/// Translates the snapshot `state`, and the `entries` that follow it in place. Only the snapshot's output
-/// changes, and not the member's store.
+/// Translates, in place, the snapshot `state` and the log `entries` that follow the snapshot. Only the
+/// snapshot's output changes, and not the member's store.
 ///
 /// # Errors
 /// The store failed.

@@ -36,7 +36,8 @@
 //! ```
 //!
 //! Comparisons read revision 5; each operation sees the changes of earlier ones; all changes are revision 6,
-//! with sub revisions 0 and 1. See [`txn`].
+//! with sub revisions 0 and 1. In the response, each number in parentheses is the header revision of one
+//! operation, and `mod` is the key's modification revision. See [`txn`].
 //!
 //! # Terms
 //!

@@ -3,7 +3,8 @@
 //! A short command can request the whole store many times, and every member executes it, also when it replays
 //! its WAL. So executing only finds the records in the index, and never waits for the disk to list them. The
 //! response is a [`LongBody`], and only the member that serves the client reads its records: at once if they
-//! are short, and otherwise while it sends them.
+//! are short, and otherwise while it sends them. A *list* identifies the records that one operation has
+//! found, without their contents.
 //!
 //! Every range, put and deletion has one slot for records, numbered in the order of execution.
 
@@ -53,8 +54,8 @@ impl Lists {
         self.slots += 1;
     }
 
-    /// Fills the next slot, and returns `count` and `more` of the query. Does nothing once the limit is
-    /// exceeded.
+    /// Fills the next slot with the records that match `query`, and returns the values for the fields `count`
+    /// and `more` of a range response. Does nothing once the response's size exceeds `self.limit`.
     pub(crate) fn select(
         &mut self,
         reader: &impl Reader,
@@ -73,8 +74,8 @@ impl Lists {
         Ok((selected.count, selected.more))
     }
 
-    /// Adds the lists to their response. Call it after the commit, when the command's own writes are in the
-    /// store.
+    /// Adds the lists to their response. Call it after the command's `mvcc` transaction has committed, when
+    /// the command's own writes are in the store.
     pub(crate) fn complete(self, body: Body) -> Body {
         if self.size > self.limit {
             return Body::TooLarge;

@@ -23,6 +23,7 @@ impl LogMatch {
         let logged = logged.and_then(|entry| command::read(&entry.data).ok());
         match database.last_request.zip(logged) {
             Some((applied, logged)) if applied == logged.id => LogMatch::Same,
+            // Planted: foreign-wal-replayed.
             Some(_) if !planted::is("foreign-wal-replayed") => LogMatch::Different,
             _ => LogMatch::Unknown,
         }

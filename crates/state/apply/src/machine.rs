@@ -68,7 +68,8 @@ pub struct Machine {
     pub(crate) sums: Sums,
     /// The checksum of users, roles, leases and members.
     state_sum: StateSum,
-    /// An upper bound for the bytes by which entries have enlarged the records of keys: [`Shared::growth`].
+    /// A counter that grows with each entry by at least the bytes that the entry adds to the records of keys:
+    /// see [`Shared::growth`].
     growth: Arc<AtomicU64>,
     applied: (Index, Term),
     /// The ID of the last applied request, which each seal records: see [`Seal::last_request`].
@@ -104,7 +105,8 @@ impl Machine {
         }
         let lessor = Arc::new(Mutex::new(lessor));
         let mut users = load_authentication(&backend)?;
-        // Loading the users can itself produce rows, which are written with the first seal.
+        // In a new store, loading the users creates the first auth revision. Its row is written with the
+        // first seal.
         let ops = users.take_ops();
         let auth = Auth::new(users, options.token_ttl);
         let cluster = Cluster::load(&backend)?;
@@ -163,8 +165,8 @@ impl Machine {
     /// `now` is the time on the clock of the leases.
     ///
     /// # Errors
-    /// The store failed, or this version cannot read the entry. The entry has no effect then, and the member
-    /// must stop.
+    /// The store failed, or this version of Cairn cannot read the entry. The entry has no effect then, and
+    /// the member must stop.
     ///
     /// # Panics
     /// If the entry is not the next one.
@@ -202,9 +204,9 @@ impl Machine {
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));
         if entry.kind == EntryKind::ConfChange && applied.outcome.is_err() {
-            // This member rejected a change that another member may have applied, for example one that was
-            // converted from etcd. Their running sums would then differ, so the sum restarts. The checksum of
-            // the state still shows whether the member lists are equal.
+            // This member rejected a change that another member may have applied, for example a member whose
+            // data were converted from etcd. The running sums of the two would then differ, so this member's
+            // sum restarts. The checksum of the state still shows whether the member lists are equal.
             self.sums.restart_running_sum(entry.index);
         }
         Ok(applied)

@@ -2,8 +2,8 @@
 //!
 //! The same lists apply to commands in the log and to reads that bypass the log. The list of a transaction
 //! has its comparisons and both branches, nested transactions included, whichever branch will run: a caller
-//! who lacks one of these permissions must learn nothing from the others. The order is etcd's, since the
-//! first missing permission is the reported error.
+//! who lacks one of these permissions must not learn from the outcome which branch would have run. The order
+//! is etcd's, since the first missing permission is the reported error.
 //!
 //! The list covers the indirect ways to access keys, which are known gaps in etcd's checks: a put or deletion
 //! that returns the previous pair also reads; a comparison reads its whole range; nested transactions count;
@@ -44,7 +44,8 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         Command::Put(request) => put(request),
         Command::DeleteRange(request) => {
             // The order decides which error is returned. For a single deletion etcd checks the write
-            // permission first, and in a transaction the read permission.
+            // permission first, and in a transaction the read permission. `delete_range` returns the order
+            // for a transaction, so it is reversed here.
             let mut needs = delete_range(request);
             needs.reverse();
             needs
@@ -170,7 +171,7 @@ pub fn check(auth: &Auth, lessor: &Mutex<Lessor>, caller: &Caller, needs: &[Need
     })
 }
 
-/// Checks the keys of a lease.
+/// Checks that the caller has `access` to all keys of the lease `id`.
 fn lease(
     auth: &Auth,
     lessor: &Mutex<Lessor>,
@@ -181,8 +182,9 @@ fn lease(
     if auth.read(|store| store.check_root(caller)).is_ok() {
         return Ok(());
     }
-    // The keys of the lease are not checked one by one: `next_denied` returns the end of the permitted range
-    // that contains the key, and the search continues there.
+    // The keys of the lease are not checked one by one. `next_denied` fails if `key` is not permitted, and
+    // otherwise returns the end of the permitted range that contains `key`, or `None` if that range has no
+    // end. The search continues at that end, so `unchecked` is where the unchecked keys begin.
     let mut unchecked = Some(Bytes::new());
     while let Some(key) = unchecked.and_then(|from| lessor.lock().first_key_from(id, &from)) {
         unchecked = auth.read(|store| store.next_denied(caller, access, &key))?;

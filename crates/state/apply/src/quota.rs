@@ -1,9 +1,9 @@
 //! The space quota of a member.
 //!
 //! The quota is checked twice. The member that receives a request refuses it if the quota is exceeded. The
-//! quota is checked again when the command is applied, because other requests were proposed at the same time.
-//! Then the command takes effect in any case, or members with different quotas would diverge; the response is
-//! an error, and the member raises an alarm.
+//! quota is checked again when the command is applied, because concurrent requests may have used the space
+//! meanwhile. A command that fails this second check still takes effect, since members with different quotas
+//! would otherwise diverge. But its response is an error, and the member raises an alarm.
 //!
 //! Only bytes in use count, not free space in the file.
 
@@ -20,7 +20,8 @@ pub const LEASE_COST: u64 = 64;
 /// What a put counts towards the quota in addition to its key and value, in bytes.
 const PUT_COST: u64 = 256;
 
-/// The most bytes that an encoded record has in addition to its key and value.
+/// The maximum size in bytes of a record's numbers (revisions, version, lease, field tags and lengths), that
+/// is, of all but its key and value.
 pub const RECORD_NUMBERS: u64 = 56;
 
 /// A limit on the bytes in use.
@@ -55,8 +56,8 @@ impl Quota {
 pub(crate) const MAX_COUNTER: usize = 64;
 
 /// Whether a transaction only updates a counter: it puts a short number on condition of that key's version.
-/// kube-apiserver does so before each compaction. Such a transaction is exempt from the quota, or a full
-/// store would never be compacted.
+/// kube-apiserver sends such a transaction before each compaction. It is exempt from the quota, because a
+/// full store would otherwise never be compacted.
 pub fn is_counter_update(request: &TxnRequest) -> bool {
     let TxnRequest { compare, success, failure, .. } = request;
     let ([compare], [RequestOp { request: Some(Request::RequestPut(put)) }]) = (&compare[..], &success[..])

@@ -28,8 +28,8 @@ pub(crate) trait Reader {
     /// Whether `holds` is true for every key in a range, by the index alone.
     fn all_keys(&self, range: &KeyRange, holds: impl FnMut(KeyInfo) -> bool) -> Result<bool, ReadFailure>;
 
-    /// Reads one key, if it exists. If `stored` is false, only the metadata in the index is needed, and the
-    /// result may lack the key and the value.
+    /// Reads one key, if it exists. `stored` is true if the caller needs the whole stored record. Otherwise
+    /// only the metadata in the index is needed, and the result may lack the key and the value.
     fn read_key(&self, key: &Bytes, stored: bool) -> Result<Option<KeyValue>, ReadFailure>;
 }
 
@@ -93,7 +93,7 @@ impl<'a> Pinned<'a> {
         self.is_compacted.get()
     }
 
-    /// Calls `read` with the revision that a request for `requested` reads at.
+    /// Calls `read` with the revision `requested`, or with the pinned revision if `requested` is 0 or less.
     fn at<T>(
         &self,
         requested: i64,
@@ -153,7 +153,8 @@ pub fn query(request: &RangeRequest) -> RangeQuery {
     }
 }
 
-/// Executes a range. The header of the response only has the revision, and its records go to `lists`.
+/// Executes a range. The response's header has only the revision, and its `kvs` stay empty: the matching
+/// records are added to `lists`, which collects the records of the whole response.
 pub(crate) fn range(
     reader: &impl Reader,
     request: &RangeRequest,

@@ -32,8 +32,8 @@ pub enum Surviving {
     Nothing,
     /// The surviving writes are log entries that continue the chosen state.
     Entries,
-    /// Some surviving writes exist only within another full state. That state never replaces the chosen one
-    /// automatically, since the operator may have chosen it to get rid of corruption.
+    /// Some surviving writes exist only within another full state. That other state never replaces the chosen
+    /// state automatically, since the operator may have made the choice in order to get rid of corruption.
     State,
 }
 
@@ -66,13 +66,15 @@ impl RecoveryFacts {
 pub enum RecoveryDecision {
     /// Fetch and apply the missing entries, and decide again.
     TakeEntries,
-    /// Stop, and print the command that keeps the surviving writes, and the one that drops them.
+    /// Stop, and print two commands for the operator: one that keeps the surviving writes, and one that drops
+    /// them.
     WouldDropWrites,
     /// Stop: etcd knows no fence, and would accept writes while the other cluster does too.
     WouldLiftFence,
     /// Continue with the revisions of the chosen state.
     Continue,
-    /// Continue above every revision that a client may have seen, and count the earlier ones as compacted.
+    /// Raise the revision above every revision that a client may have seen, and count all earlier revisions
+    /// as compacted.
     RaiseRevision,
 }
 
@@ -86,8 +88,8 @@ pub fn decide(facts: RecoveryFacts) -> RecoveryDecision {
         (Export, _) if facts.is_fenced && !facts.is_explicit          => RecoveryDecision::WouldLiftFence,
         (ForcedStart | Promotion, Entries) if protects_survivors                    => RecoveryDecision::TakeEntries,
         (_, Entries | State) if protects_survivors                                  => RecoveryDecision::WouldDropWrites,
-        // An export leaves the member in its cluster, and after an empty start clients expect revision 1, as
-        // in etcd.
+        // Neither of these raises the revision: an export leaves the member in its cluster, and after an
+        // empty start clients expect revision 1, as in etcd.
         (Export | EmptyStart, _)                                      => RecoveryDecision::Continue,
         (ForcedStart, _) if planted::is("forced-revisions-reused")    => RecoveryDecision::Continue,
         (ForcedStart | Promotion, Nothing) if facts.has_every_write   => RecoveryDecision::Continue,

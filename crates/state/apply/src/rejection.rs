@@ -6,8 +6,9 @@ use raft::{Index, Term};
 
 /// A rejection, which is the same on all members because it depends only on the state and the command.
 ///
-/// [`Rejection::NoSpace`] by quota is the exception: it depends on this member's file, but the command has
-/// taken effect on all members.
+/// The exception is [`Rejection::NoSpace`] for a command that exceeds this member's quota, which depends on
+/// the size of this member's database. Such a command still takes effect on all members; only its response is
+/// an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rejection {
     /// A request or comparison without a key.
@@ -19,9 +20,9 @@ pub enum Rejection {
     ValueProvided,
     /// `ignore_lease` together with a lease.
     LeaseProvided,
-    /// A list of a transaction is longer than allowed.
+    /// A transaction has too many comparisons, or too many operations in one branch.
     TooManyOps,
-    /// A transaction may write a key twice.
+    /// A transaction has two operations that could write the same key.
     DuplicateKey,
     /// An unknown sort order or target.
     InvalidSortOption,
@@ -33,7 +34,7 @@ pub enum Rejection {
     NoSpace,
     /// The members' data differ, so reads and writes are refused.
     Corrupt,
-    /// A replica is being promoted, or has been.
+    /// The cluster refuses writes, because a replica is being promoted or has been promoted to replace it.
     Fenced,
     /// A change of a tenant was valid when it was proposed, but a concurrent change has made it invalid.
     TenantChanged,
@@ -178,7 +179,7 @@ impl std::error::Error for Rejection {}
 pub enum Failure {
     /// The store of keys and values failed.
     Store(mvcc::ReadError),
-    /// The tables failed.
+    /// An access to the backend's tables failed.
     Backend(backend::Error),
     /// A damaged row.
     Damaged {
@@ -198,7 +199,8 @@ pub enum Failure {
         /// A description of the entry's contents.
         what: String,
     },
-    /// The state is of a cluster with a later version; the text is etcd's.
+    /// The state belongs to a cluster whose version is later than this member's. The string is etcd's error
+    /// message.
     Version(String),
     /// A restore would raise the revision above the maximum.
     NoRevision,

@@ -28,7 +28,7 @@ pub struct Reply {
 }
 
 impl Body {
-    /// The response, without its records if it is a long one.
+    /// The response itself, or for [`Body::Long`] its *outline*: the response without its records.
     pub fn outline(&self) -> &Body {
         match self {
             Body::Long(long) => &long.outline,
@@ -49,7 +49,7 @@ impl Body {
             Body::LeaseRevoke(response) => response.encoded_len(),
             Body::LeaseCheckpoint(response) => response.encoded_len(),
             Body::Alarm(response) => response.encoded_len(),
-            // These bodies are not protobuf messages yet, so they have no encoded size.
+            // These bodies hold no protobuf message, so they have no encoded size.
             Body::Auth(_) | Body::Internal | Body::Members(_) | Body::Nothing | Body::TooLarge => 0,
         }
     }
@@ -63,7 +63,8 @@ pub enum Body {
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// The response to a range, a put, a deletion or a transaction whose records have not been read yet.
+    /// A *long* response, whose records have not been read from the store yet. It may belong to a range, a
+    /// put, a deletion or a transaction.
     Long(Box<LongBody>),
     Compaction(CompactionResponse),
     LeaseGrant(LeaseGrantResponse),
@@ -78,7 +79,8 @@ pub enum Body {
     Internal,
     /// The empty entry of a new leader.
     Nothing,
-    /// The command has taken effect, and its outcome is [`Rejection::ResponseTooLarge`].
+    /// Stands in for a response that exceeds the size limit. The command has taken effect, but the machine
+    /// reports [`Rejection::ResponseTooLarge`] as its outcome.
     TooLarge,
 }
 

@@ -113,9 +113,9 @@ impl Machine {
         if matches!(command, Command::Txn(request) if is_counter_update(request)) {
             return false;
         }
-        // While compactions are deferred, kept history may be what fills the quota, and must not cause an
-        // alarm. The check in `service`, before the proposal, removes that history first, and raises the
-        // alarm only if space is still short.
+        // While `--keep-history` defers compactions, the history that it retains may be what fills the quota,
+        // and must not cause an alarm here. Instead, the crate `service` checks the quota before it proposes
+        // a command: it removes that history first, and raises the alarm only if space is still short.
         !self.options.quota.admits(cost, self.backend.size_in_use())
             && !self.cluster.tenancy.defers_compaction()
     }

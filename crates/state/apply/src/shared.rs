@@ -20,7 +20,7 @@ pub struct Shared {
     pub store: Store,
     /// Leases. Hold the lock for short reads only. Grants and revocations go through the log.
     pub lessor: Arc<Mutex<Lessor>>,
-    /// Users and roles, whether requests are checked, and simple tokens.
+    /// Users, roles, whether authentication is enabled, and etcd's "simple" login tokens.
     pub auth: Auth,
     /// Members and the cluster version.
     pub cluster: Published<Cluster>,
@@ -30,9 +30,9 @@ pub struct Shared {
     pub quota: Quota,
     /// The running sum over all that was applied.
     pub sums: Sums,
-    /// A counter that grows with each entry by at least as many bytes as the entry adds to the records of
-    /// existing keys. It bounds how much a tenant can have grown since it was measured. Installing a snapshot
-    /// does not change it.
+    /// A counter that grows with each entry by at least as many bytes as the entry adds to the total size of
+    /// the current records of all keys. It bounds how much a tenant can have grown since it was measured.
+    /// Installing a snapshot does not change it.
     pub growth: Arc<AtomicU64>,
 }
 

@@ -6,8 +6,8 @@
 //! entries or apply them twice.
 //!
 //! Raft's message also carries the members as etcd up to 3.5 stores them (see `v2_store`). Those versions
-//! read members from nowhere else, and the rows in their own snapshots are incomplete. So this part is always
-//! sent, and takes precedence over the body's rows if it was received.
+//! read members from nowhere else, and the rows in their own snapshots are incomplete. So Cairn always sends
+//! this member list, and a received list takes precedence over the member rows in the body.
 //!
 //! # The order of an install
 //!
@@ -95,8 +95,8 @@ pub struct StateSnapshot {
 /// Takes a snapshot of the state, including everything sealed. May be called on any thread; it blocks neither
 /// the applying thread nor readers.
 ///
-/// The snapshot's index may be ahead of raft's applied index if a batch was just sealed. Wait for raft before
-/// you send it.
+/// The snapshot's index may be ahead of raft's applied index if a batch was just sealed. Send the snapshot
+/// only once raft's applied index has reached the snapshot's index.
 ///
 /// # Errors
 /// The store failed.
@@ -194,7 +194,7 @@ pub fn conf_state_of(json: &[u8]) -> Option<ConfState> {
     cluster::read_conf_state(json)
 }
 
-/// A received state that is complete on disk, and whose index, leases and users are loaded. Dropping it
+/// A received state that is complete on disk, and whose key index, leases and users are loaded. Dropping it
 /// deletes it.
 pub struct Prepared<'a> {
     meta: SnapshotMeta,
@@ -233,7 +233,7 @@ pub fn prepare<'a, 'b>(
     load(receive(backend, body, received, target)?, received.meta.clone())
 }
 
-/// The second half of [`prepare`]: reads the index, the leases and the users into memory.
+/// The second half of [`prepare`]: reads the key index, the leases and the users into memory.
 ///
 /// # Errors
 /// Those of [`prepare`].
@@ -348,7 +348,8 @@ pub fn receive_pairs<'a>(
     with_members(backend.receive_pairs(body, position(received.meta), target)?, received)
 }
 
-/// As [`receive`], once all pairs of the body have been added to `state`.
+/// As [`receive`], for a body that was converted while it arrived. Call it once all key-value pairs of the
+/// body have been added to `state`.
 ///
 /// # Errors
 /// Those of [`prepare`].
@@ -380,8 +381,8 @@ fn merge_members(cluster: &mut Cluster, members: &[u8]) -> Result<Vec<TableOp>, 
 /// The index, term and raft configuration of a snapshot, in the form in which the backend stores them.
 pub(crate) fn position(meta: &SnapshotMeta) -> Consistent {
     // Before the first configuration change, there is no configuration to store.
-    let any = meta.conf_state != ConfState::default();
-    let conf_state = any.then(|| cluster::write_conf_state(&meta.conf_state));
+    let has_conf_state = meta.conf_state != ConfState::default();
+    let conf_state = has_conf_state.then(|| cluster::write_conf_state(&meta.conf_state));
     Consistent { index: meta.index.0, term: meta.term.0, conf_state }
 }
 

@@ -24,7 +24,8 @@ use crate::tables::Tables;
 const TABLES: [Table; 5] = [Table::Auth, Table::AuthUsers, Table::AuthRoles, Table::Lease, Table::Members];
 
 /// TTLs below this many seconds are hashed as this value, because they may differ between members. Each
-/// member raises a lease's TTL to 1.5 times its own election timeout, which is at most 50 s.
+/// member raises a shorter TTL to 1.5 times its own election timeout. An election timeout is at most 50 s, so
+/// no TTL is raised above 75 s.
 const COMPARABLE_TTL: i64 = 75;
 
 /// The checksum, with what each row has added to it.

@@ -17,9 +17,9 @@
 //! of 2^`k`, and each level keeps its latest 16 indexes. Recent marks are therefore dense and old marks
 //! sparse, and all fit in 16 KiB.
 //!
-//! The running sum finds what an entry did differently, and not a difference that was there before. So the
-//! checksum of the state (`state_sum.rs`) is kept at the same indexes. Hashes of the stored data find older
-//! differences in keys.
+//! The running sum finds what an entry did differently, and not a difference that was there before. So a
+//! second series of marks, at the same indexes, holds the *checksum of the state*, which covers users, roles,
+//! leases and members (`state_sum.rs`). Hashes of the stored data find older differences in keys.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub const SUM_FORMAT: u32 = 1;
 /// The version of the definition of the state's checksum. Members with different versions cannot be compared.
 pub const STATE_FORMAT: u32 = 1;
 
-/// The marks that are kept for each power of two.
+/// The number of marks that each level keeps.
 const MARKS_PER_LEVEL: usize = 16;
 const LEVELS: usize = u64::BITS as usize;
 
@@ -47,11 +47,13 @@ const LEVELS: usize = u64::BITS as usize;
 pub struct Mark {
     /// The entry's index.
     pub index: u64,
-    /// The running sum, counted from an index that only this member knows, or the checksum of the state.
+    /// The running sum or the checksum of the state, depending on the series. A running sum counts from an
+    /// index that only this member knows.
     pub sum: u64,
 }
 
-/// The running sum of one member, which clones share. Only the applying thread changes it.
+/// One member's marks of the running sum and of the checksum of the state. Clones share them. Only the
+/// applying thread changes them.
 #[derive(Clone, Default)]
 pub struct Sums(Arc<Mutex<Series>>);
 

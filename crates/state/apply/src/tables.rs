@@ -9,7 +9,8 @@ use prost::Message as _;
 
 use crate::rejection::Failure;
 
-/// Read access to the tables of the store, of an exported state, or of one that is being installed.
+/// Read access to tables: those of the member's store, of an exported snapshot, or of a received snapshot
+/// that is being installed.
 pub(crate) trait Tables {
     fn scan(&self, table: Table, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), backend::Error>;
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, backend::Error>;

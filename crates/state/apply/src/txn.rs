@@ -10,8 +10,9 @@
 //! whether the key exists if its value or lease is to be kept. etcd 3.5.1 checks all puts first, key before
 //! lease, and then all ranges, so it may return another one of several errors.
 //!
-//! A request is validated ([`crate::check`]) only before it is proposed, and not again here. etcd 3.5 logs
-//! transactions whose ranges have an unknown sort order, and every version of etcd applies their writes.
+//! A request is validated ([`crate::check`]) only before it is proposed, and not again here. A second
+//! validation would reject entries that etcd applies: etcd 3.5 appends transactions to the log whose ranges
+//! have an unknown sort order, and every version of etcd applies their writes.
 //!
 //! The records that a response returns are not read here. Each operation only finds them in the index and
 //! notes them in its numbered slot of [`Lists`], from which the member that serves the client reads them
@@ -172,8 +173,8 @@ impl<'a> CommandTxn<'a> {
     /// A put that has passed its checks.
     fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Failure> {
         self.list_previous(request.prev_kv.then(|| KeyRange::Key(request.key.clone())))?;
-        let kept = if request.ignore_value { self.txn.value(&request.key)? } else { None };
-        let value = kept.map_or_else(|| request.value.clone(), |record| record.decode().value);
+        let current_record = if request.ignore_value { self.txn.value(&request.key)? } else { None };
+        let value = current_record.map_or_else(|| request.value.clone(), |record| record.decode().value);
         let lease = if request.ignore_lease {
             self.txn.lookup(&request.key).map_or(0, |info| info.lease)
         } else {
@@ -215,8 +216,9 @@ impl<'a> CommandTxn<'a> {
         let mut at = self.txn.changes();
         let base = self.txn.base_revision();
         let deleted = self.txn.delete_range(&range, |key, info| {
-            // A key that this command has put must not be detached at once, since its earlier recorded move
-            // has to be applied first.
+            // Once `moves` is full, a key is detached from its lease at once. The exception is a key that
+            // this command has put (its revision is above `base`), since the move that the put has recorded
+            // must be applied first.
             if self.moves.len() < MAX_RECORDED_MOVES || info.mod_revision.main > base {
                 record_move(&mut self.moves, at, LeaseId(info.lease), LeaseId::NONE);
             } else if info.lease != 0 {

@@ -15,12 +15,13 @@
 //! The second row arises because etcd derives a member's ID from its URLs and the current second. If an
 //! operator adds the same URLs as a voter within that second, both entries have the same ID. When etcd later
 //! lists that ID as a voter, it has either refused the learner and added the voter, or refused the voter and
-//! promoted the learner later. The two cases cannot be distinguished, so after such a retry every new learner
-//! is undecided.
+//! promoted the learner later. The two cases cannot be distinguished, so it is unknown for how long etcd
+//! counted a learner. After such a second addition, a *retry*, every new learner is therefore undecided.
 //!
-//! The evidence comes from etcd's database in a conversion, and from its running members in a mixed cluster,
-//! or else from a member of Cairn that has applied the entry. The entry is replaced by a corrected entry
-//! before the machine sees it, so applying remains a function of the state and the entry.
+//! The [`Evidence`] of what etcd has done comes from etcd's database during a conversion. In a cluster of
+//! both etcd and Cairn, it comes from a running etcd member, or else from a Cairn member that has applied the
+//! entry. If necessary, the entry is replaced by a corrected one before the state machine sees it, so
+//! applying remains a function of the state and the entry.
 
 use std::collections::BTreeSet;
 
@@ -99,7 +100,8 @@ fn replaced(
 pub struct UndecidedConfChanges {
     /// The IDs of the undecided learners that were added.
     learners: BTreeSet<u64>,
-    /// Whether a retry has promoted one of these learners. etcd may have counted it as a learner for longer.
+    /// Whether Cairn has treated a retry as the promotion of one of these learners. etcd may have promoted
+    /// that learner only later, and counted it against its limit until then.
     has_promoted: bool,
 }
 

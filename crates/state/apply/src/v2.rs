@@ -30,7 +30,8 @@ struct V2Attributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Decodes an entry that is a plain v2 request.
+/// Decodes an entry whose data is a v2 request itself, not wrapped in an `InternalRaftRequest`. Returns
+/// `None` for any other entry.
 pub(crate) fn decode_plain(data: &Arc<[u8]>) -> Option<Request> {
     api::raft_request::decode_v2(data).filter(|request| METHODS.contains(&request.method()))
 }
@@ -54,8 +55,8 @@ pub(crate) fn command(request: &Request) -> Result<Command, String> {
     let Some(member_id) = id.and_then(|id| Member::parse_row_key(id.as_bytes())) else {
         return Ok(Command::Unsupported("V2"));
     };
-    let named: Option<V2Attributes> = from_json(request.val().as_bytes());
-    let V2Attributes { name, client_urls } = named.ok_or("member attributes that cannot be decoded")?;
+    let decoded: Option<V2Attributes> = from_json(request.val().as_bytes());
+    let V2Attributes { name, client_urls } = decoded.ok_or("member attributes that cannot be decoded")?;
     let attributes = Attributes { name, client_urls: client_urls.unwrap_or_default() };
     Ok(Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
         member_id,

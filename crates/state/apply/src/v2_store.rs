@@ -1,10 +1,12 @@
 //! etcd's v2 store as JSON, which carries the members in a snapshot's message.
 //!
 //! Up to 3.5, etcd reads its members from this JSON when it installs a snapshot, and stops without it. Cairn
-//! needs the JSON when it receives a snapshot from etcd too: 3.5 writes a member's row in the body only when
-//! the member is added, so names, client URLs, new peer URLs and promotions are only in the JSON.
+//! needs the JSON when it receives a snapshot from etcd too: the snapshot's database has a row for each
+//! member, but 3.5 writes that row only when the member is added, so names, client URLs, new peer URLs and
+//! promotions are only in the JSON.
 //!
-//! The store is a tree. A directory has a map of children, even if it is empty; for a value it is `null`:
+//! The store is a tree. A directory has a map of children, even if that map is empty. A value has `null`
+//! instead. These are the paths:
 //!
 //! ```text
 //! /0/version                          3.5.0
@@ -138,10 +140,11 @@ fn write_member(path: &str, member: &Member) -> Node<Children> {
     directory(path, children)
 }
 
-/// Updates the records of `cluster` from a store, and returns the changes of the tables; `None` if `json` is
-/// not a v2 store.
+/// Updates the members, the removed IDs and the version in `cluster` from a v2 store, and returns the changes
+/// of the tables; `None` if `json` is not a v2 store.
 ///
-/// It only adds members and removed ids. The raft configuration decides who is a member.
+/// A member or a removed ID that the store does not mention stays in `cluster`, since the Raft configuration
+/// decides who is a member.
 pub(crate) fn update(cluster: &mut Cluster, json: &[u8]) -> Option<Vec<TableOp>> {
     let store: Store<RootChildren> = from_json(json)?;
     let mut cluster_entries = store.root.children?.cluster.children?.0;

@@ -41,7 +41,8 @@ pub enum Error {
     InvalidToken,
     /// A token cannot be signed without a private key.
     VerifyOnly,
-    /// An invalid change: it would remove permissions of `root`, or grant a permission without keys.
+    /// An invalid change: it would remove permissions of `root`, or grant a permission whose key range is
+    /// empty.
     InvalidManagement,
 }
 
@@ -74,7 +75,7 @@ impl Error {
     pub fn message(self) -> &'static str {
         match self.api_error() {
             Some(error) => error.message(),
-            // etcd sends these texts without the usual prefix.
+            // etcd sends these texts without the usual prefix `etcdserver: `.
             None if self == Error::VerifyOnly => "auth: token signing attempted with verify-only key",
             None => "auth: authentication failed, password was given for no password user",
         }

@@ -70,8 +70,8 @@ impl Readable {
         }
     }
 
-    /// Whether the readable keys are unchanged since `before`. The sets are compared by pointer, so after a
-    /// snapshot the result may be false although they are equal.
+    /// Whether the readable keys are unchanged since `before`. The sets are compared by pointer, so the
+    /// result may be false for equal sets after a Raft snapshot has replaced the roles.
     pub fn is_same(&self, before: &Readable) -> bool {
         match (self, before) {
             (Self::All, Self::All) | (Self::None, Self::None) => true,

@@ -1,8 +1,8 @@
 //! JSON web tokens.
 //!
 //! Members do not store them, so any member can check a token, but none can be revoked before it expires. A
-//! token holds the auth revision at which the password was checked. After a change of users or roles it is
-//! too old for reading and writing keys, and the client requests another.
+//! token holds the auth revision at which the password was checked. After a change of users or roles, the
+//! token is too old for reading and writing keys, and the client requests another.
 //!
 //! Only the configured signing method is accepted, whatever a token's header names.
 
@@ -164,13 +164,13 @@ impl Jwt {
         {
             return Err(JwtError::KeyMismatch);
         }
-        let known = private
+        let verifying_key = private
             .as_ref()
             .map(|private| private.public().clone())
             .or(public)
             .ok_or(JwtError::MissingKey)?;
         let signer = private.map(|private| Signer::Pair(private, algorithm));
-        let verifier = Verifier::Pair(known, algorithm, VerifiedSignatures::default());
+        let verifier = Verifier::Pair(verifying_key, algorithm, VerifiedSignatures::default());
         Ok(Jwt(Arc::new(Inner { method, signer, verifier, ttl })))
     }
 

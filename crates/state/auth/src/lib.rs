@@ -9,8 +9,9 @@
 //!
 //! Users, roles, whether authentication is on, and a count of the changes, the *auth revision*, are
 //! replicated state that only log entries change ([`Store`]). A request carries the name of its user and the
-//! auth revision at which its member identified the user ([`Caller`]). It is checked against the permissions
-//! at the time when it is applied, and refused if its revision is older.
+//! auth revision at which the receiving member identified the user ([`Caller`]). The request is checked
+//! against the permissions that hold when it is applied. A request for keys is refused if its auth revision
+//! is older than the current one.
 //!
 //! | the caller | accesses keys | RPCs that require the `root` role |
 //! |---|---|---|
@@ -21,20 +22,21 @@
 //! | others | if their roles together cover the whole range | no |
 //!
 //! The permissions of a role are kept as two unions of intervals, one for reads and one for writes
-//! ([`Ranges`]). A check follows those of all roles of its user: permissions for `[a, c)` and `[c, e)`
-//! together permit reading `[b, d)`, also if they belong to different roles.
+//! ([`Ranges`]). A check combines the intervals of all roles of the user: permissions for `[a, c)` and
+//! `[c, e)` together permit reading `[b, d)`, also if they belong to different roles.
 //!
 //! # Tokens
 //!
 //! A client gets a token for its password and sends it with every request. Simple tokens are sixteen random
 //! letters and a log index; members keep them in memory until they are unused for a while ([`SimpleTokens`]).
-//! [`Jwt`] signs and checks tokens that are not stored. [`Auth`] is the store and the simple tokens behind
-//! locks.
+//! [`Jwt`] signs and checks tokens that are not stored. [`Auth`] holds the [`Store`] and the simple tokens
+//! behind locks.
 //!
 //! # Left out
 //!
-//! Hashing a password is slow on purpose, and done before a request enters the log. Only entries of etcd 3.4
-//! need [`hash_plain_password`]. `apply` and `grpc` define which permissions a request needs.
+//! Hashing a password is slow on purpose, and done before a request enters the log. Only entries that etcd
+//! 3.4 has written contain plain passwords, which [`hash_plain_password`] hashes. `apply` and `grpc` define
+//! which permissions a request needs.
 #![forbid(unsafe_code)]
 
 mod caller;

@@ -1,8 +1,9 @@
 //! The permitted keys, as a union of intervals.
 //!
-//! Like a request, a permission covers one key (no range end), all keys from one on (the range end is the
-//! byte zero), or the keys between two. A permission with an empty key or an end that is not above its key
-//! covers nothing. etcd no longer accepts such permissions, but older versions stored them.
+//! Like a request, a permission has a key and a range end. It covers only the key if the range end is empty,
+//! the key and all later keys if the range end is the byte zero, and otherwise the keys from the key to just
+//! before the range end. A permission with an empty key or an end that is not above its key covers nothing.
+//! etcd no longer accepts such permissions, but older versions stored them.
 
 use api::key_range::KeyRange;
 use bytes::Bytes;
@@ -20,7 +21,7 @@ enum End {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges(Vec<(Bytes, End)>);
 
-/// The range end for all keys from one on.
+/// The range end of a range without an upper bound.
 const OPEN: &[u8] = b"\0";
 
 /// The interval of a permission; `None` if it covers nothing.
@@ -37,7 +38,8 @@ fn interval(key: &Bytes, range_end: &Bytes) -> Option<(Bytes, End)> {
     Some((key.clone(), end))
 }
 
-/// Whether a permission for this range may be granted: it must not be empty.
+/// Whether a permission for this range may be granted: the key must not be empty, and the range must contain
+/// at least one key.
 pub fn is_grantable(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == OPEN || key < range_end)
 }
@@ -91,8 +93,8 @@ impl Ranges {
     }
 }
 
-/// Whether the sets together contain all keys of a request's range. As in etcd, an empty range (its end is
-/// not above its key) counts as its key.
+/// Whether the sets together contain all keys of a request's range. As in etcd, if the range is empty because
+/// its end is not above `key`, the sets must contain `key` itself.
 pub(crate) fn cover<'a>(
     sets: impl Iterator<Item = &'a Ranges> + Clone,
     key: &[u8],

@@ -3,8 +3,9 @@
 //! Members do not store signed tokens, but a token contains the auth revision at which it was issued. So each
 //! member remembers the revision from which a user's tokens are valid: that of the last password change or
 //! deletion of the user. After a restart or a snapshot a member has not seen those changes, so it treats all
-//! older tokens as revoked. Members can therefore disagree, which is safe: this only decides who may begin a
-//! call at one member, and never what an entry of the log does.
+//! older tokens as revoked. Members can therefore disagree on whether a token is revoked. That is safe,
+//! because a revocation only decides who may begin a call at one member, and never what an entry of the log
+//! does.
 
 use std::collections::BTreeMap;
 

@@ -33,9 +33,10 @@ pub enum Revocation<'a> {
 struct Inner {
     store: RwLock<Store>,
     tokens: Mutex<SimpleTokens>,
+    /// Which signed tokens (JWTs) were revoked before their expiry.
     revoked_tokens: RwLock<RevokedTokens>,
-    // Copies of the store's values, which every request reads without a lock. They are written under the
-    // store's lock.
+    // `enabled` and `revision` are copies of the store's values, which every request reads without a lock.
+    // They are written under the store's lock.
     enabled: AtomicBool,
     revision: AtomicU64,
     /// The number of times that users, roles, or whether authentication is on, have changed since the start.
@@ -93,8 +94,8 @@ impl Auth {
         self.change_and_revoke(change, |_| Revocation::Nothing)
     }
 
-    /// Changes the store, and atomically revokes the tokens that `revocation` returns for the result. Only
-    /// for the applying thread.
+    /// Changes the store, and atomically revokes tokens. `revocation` gets the result of `change`, and
+    /// selects the tokens. Only for the applying thread.
     pub fn change_and_revoke<'a, T>(
         &self,
         change: impl FnOnce(&mut Store) -> T,
@@ -140,8 +141,9 @@ impl Auth {
         self.0.revoked_tokens.read().is_revoked(caller)
     }
 
-    /// Returns the identity for a long-lived call. `caller` authenticates the client by its token or
-    /// certificate, and is called again if users change meanwhile.
+    /// Returns the [`Identity`] that a long-lived call keeps: the user's name and password hash. `caller`
+    /// authenticates the client by its token, or by its certificate if `by_certificate` is set. It is called
+    /// again if the auth revision changes meanwhile.
     ///
     /// # Errors
     /// Those of `caller`.

@@ -3,10 +3,10 @@
 //! Invariants:
 //! - only log entries change the store, and the result of a change depends only on the state and its
 //!   arguments;
-//! - a change that takes effect increments the auth revision, and a refused or empty one does not (enabling
-//!   authentication is not a change of users or roles);
-//! - the rows are etcd's: users by name in `authUsers`, roles in `authRoles`, and in `auth` the revision in
-//!   eight bytes and whether authentication is on in one;
+//! - a change that takes effect increments the auth revision, and a refused or empty one does not. The
+//!   exception is enabling authentication, which leaves the revision as it is;
+//! - the stored rows are etcd's. The table `authUsers` has the users by name, and `authRoles` the roles. The
+//!   table `auth` has the revision (eight bytes), and whether authentication is on (one byte);
 //! - names are [escaped](api::raw_text) in memory, and have their original bytes in rows;
 //! - `permitted` is derived from `roles`, and `holders` from `users`.
 
@@ -216,7 +216,7 @@ impl Store {
     /// [`Error::UserNotFound`], [`Error::RoleNotFound`].
     pub fn grant_role(&mut self, user: &str, role: &str) -> Result<(), Error> {
         let known = self.users.get(user).ok_or(Error::UserNotFound)?;
-        // The role `root` always exists.
+        // The role `root` can be granted even if it was never added.
         if role != ROOT_ROLE && !self.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
@@ -259,8 +259,8 @@ impl Store {
         self.users.keys().cloned().collect()
     }
 
-    /// An upper bound for the memory of a response, in bytes: of the permissions of `role`, or with `None` of
-    /// the list of users or roles.
+    /// An upper bound for the memory of a response, in bytes. With a `role`, the response lists that role's
+    /// permissions. With `None`, it lists all users or all roles.
     pub fn list_bytes(&self, role: Option<&str>) -> usize {
         let Some(role) = role else {
             return self
@@ -402,8 +402,9 @@ impl Store {
     /// which permission with that start key comes first. Otherwise the result is empty.
     ///
     /// etcd's sort is unstable for more than 12 permissions, and a member that is converted from etcd
-    /// inherits the resulting order. If no member runs etcd, a shorter list counts as ordered, so that a
-    /// grant does not cancel its watches. `docs/reference/clusters.md` describes the case in which that
+    /// inherits the resulting order. If no member runs etcd (`has_etcd` is false), all members are assumed to
+    /// have the same order for a role with at most 12 permissions, so that a grant to such a role does not
+    /// cancel the watches of its users. `docs/reference/clusters.md` describes the case in which that
     /// assumption is wrong.
     pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission, has_etcd: bool) -> Vec<i32> {
         const SORTED_STABLY: usize = 12;

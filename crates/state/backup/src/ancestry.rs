@@ -1,5 +1,5 @@
-//! Compares the Raft log of a leader that begins a new timeline with the earlier timelines, to find where the
-//! new one branches off and whose data it lacks.
+//! When a leader begins a new timeline, this module compares its Raft log with the earlier timelines. It
+//! finds where the new timeline branches off, and which earlier timelines have data that the log lacks.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +42,8 @@ pub(crate) async fn parent(source: &impl Source, timelines: &[Timeline]) -> Resu
     Ok(found)
 }
 
-/// Returns the protected timelines (see `protected_timelines`) whose last state this member's log is known to
-/// lack.
+/// Returns the protected timelines whose last state this member's log is known to lack. A timeline is
+/// *protected* if a start or a restore may drop it only at an operator's request.
 pub(crate) async fn unrestored(
     source: &impl Source,
     catalog: &Catalog,
@@ -52,8 +52,9 @@ pub(crate) async fn unrestored(
     let mut found = BTreeSet::new();
     for timeline in catalog.protected_timelines(timelines) {
         let newest = timeline.newest();
-        // A manifest without a fingerprint matches no log, so a mismatch proves nothing, unless this member's
-        // revision is lower.
+        // `end_entry().1` is the manifest's fingerprint. Without one, the manifest matches no log, so a
+        // mismatch proves nothing. The log is then known to lack the state only if this member's revision is
+        // below the manifest's.
         let is_comparable =
             !newest.end_entry().1.is_empty() || source.moments().newest(0).revision < newest.end().revision;
         if is_comparable && continues(source, newest).await? == Some(false) {

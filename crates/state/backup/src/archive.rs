@@ -22,7 +22,8 @@ use crate::manifest::{
 };
 use crate::objects::{Objects, Pieces};
 
-/// The size of the pieces of an upload. The parts of a multipart upload are multiples of it.
+/// The size of the pieces of an upload. In a multipart upload to a bucket, the size of each upload part is a
+/// multiple of this size.
 const PIECE: usize = 128 << 10;
 
 /// The most increments that are downloaded at the same time.
@@ -203,13 +204,15 @@ impl Archive {
         pieces: impl Stream<Item = Result<Bytes, Error>>,
     ) -> Result<(String, Stored), Error> {
         let mut encoder = Encoder::new(self.keys.first(), self.zstd)?;
+        // An upper bound of the object's size after compression and encryption.
         let bound = encoder.bound(size);
         let (send, receive) = tokio::sync::mpsc::channel(4);
         let encoding = async move {
             let mut pieces = pin!(pieces);
             let mut hash = Digest::default();
             let mut found = 0;
-            // A failed send means that the upload has failed, which reports the cause.
+            // A send to the channel fails only if the upload has failed. The result is then `Ok(None)`, and
+            // the upload's own error gives the cause.
             let encoded = async {
                 while let Some(piece) = pieces.try_next().await? {
                     hash.update(&piece);

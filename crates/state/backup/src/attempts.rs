@@ -1,8 +1,9 @@
 //! Keeps a job that crashes its process from crashing one leader after another.
 //!
-//! A leader writes the empty object `job/JOB-MEMBER-UNIQUE` before it starts a job. It deletes that
-//! record when the job ends in any way that the process survives, including a leader change and an
-//! orderly stop. If the bucket refuses the deletion, an object with the suffix `.ended` cancels it.
+//! Before a leader starts a job, it writes a *record* of the attempt: the empty object
+//! `job/JOB-MEMBER-UNIQUE`. It deletes that record when the job ends in any way that the process survives,
+//! including a leader change and an orderly stop. If the bucket refuses the deletion, an object with the
+//! suffix `.ended` cancels the record.
 //!
 //! So a record of another process means that the job is still running there, or that the process has died.
 //! The job then waits, and each further record makes the wait four times as long. The wait counts from when
@@ -28,7 +29,8 @@ const ENDED: &str = ".ended";
 /// How long a former leader gets to remove its record before the new leader reports that the job is waiting.
 const HANDOVER: Duration = Duration::from_secs(4);
 
-/// How often a waiting job lists the records, and a failed removal is repeated.
+/// The longest interval at which a waiting job lists the records, and the delay before a failed removal is
+/// retried.
 const POLL: Duration = Duration::from_secs(30);
 
 /// The long-running work of a leader.
@@ -139,7 +141,8 @@ impl<'a, S: Source> Attempts<'a, S> {
         let Some(earlier) = self.admit(job, urgency).await? else { return Ok(None) };
         let record = format!("{}{:x}-{:016x}", job.prefix(), self.source.id(), self.source.random());
         let running = Running { record, ended: &self.ended };
-        // Pruning must work in a bucket that is too full for the record.
+        // A failure to write the record is ignored, because pruning must work in a bucket that is too full
+        // for the record.
         let _ = self.archive.objects.put(&running.record, Vec::new()).await;
         let result = work.await;
         drop(running);
@@ -151,7 +154,8 @@ impl<'a, S: Source> Attempts<'a, S> {
         result.map(Some)
     }
 
-    /// Returns the records of a job if it may start. Otherwise reports why it waits.
+    /// If the job may start, returns the records of its earlier attempts. Otherwise returns `None` and, once
+    /// [`HANDOVER`] has passed, reports to the member why the job waits.
     async fn admit(&self, job: Job, urgency: Urgency) -> Result<Option<Records>, Error> {
         let known = self.listed.lock().get(&job).cloned().unwrap_or_default();
         let now = self.source.elapsed();

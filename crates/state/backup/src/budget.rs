@@ -37,8 +37,9 @@ pub enum Budget<'a> {
     /// A search of the history, as by `cairn log`. It has smaller buffers, so that with its list of results
     /// it needs no more memory than a restore.
     Search,
-    /// A drill, which runs within a member. The function receives the bytes of memory that are about to be
-    /// allocated, and returns the reason if the replay must stop.
+    /// A drill, which runs within a member. The function checks the member's free memory and disk space. It
+    /// receives the number of bytes that are about to be allocated, and returns the reason if the replay must
+    /// stop.
     Shared(&'a dyn Fn(usize) -> Result<(), String>),
 }
 
@@ -62,7 +63,7 @@ fn state_memory(state: &Incoming<'_>) -> Result<usize, backend::Error> {
     state.view().for_each_head(first, end, |_, _, head, _| {
         // A malformed row is ignored here, and reported when the state is loaded.
         let pair = KeyValue::decode(head).unwrap_or_default();
-        // A lease has its own copy of each key.
+        // A key that is attached to a lease is in memory twice: in the index and in the lease.
         let copies = if pair.lease == 0 { 1 } else { 2 };
         bytes += copies * (VERSION_BYTES + pair.key.len());
         ControlFlow::Continue(())

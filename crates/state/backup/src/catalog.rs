@@ -26,8 +26,9 @@ use crate::segments::Base;
 use crate::tail::{Tail, TailNoteName};
 use crate::timeline::Timeline;
 
-/// How often a reader lists again because manifests were replaced while it read them.
-const LISTINGS: usize = 10;
+/// The maximum number of times that a reader lists the folder. It lists again if manifests were replaced
+/// while it read them.
+const MAX_LISTINGS: usize = 10;
 
 /// The value of `from` that makes [`Catalog::list_objects`] list only full backups.
 pub(crate) const NO_INCREMENTS: u64 = u64::MAX;
@@ -39,8 +40,8 @@ const FALLBACKS: usize = 3;
 /// manifest.
 pub(crate) const RETIRED: &str = ".retired";
 
-/// The suffix of a tombstone in `published`: the manifest was deleted on purpose while its marker had not
-/// arrived.
+/// The suffix of a note in `published` that a manifest was deleted on purpose before its marker was written.
+/// Without the note, a marker that is written late would make the manifest look lost.
 pub(crate) const DELETED: &str = ".deleted";
 
 /// The suffix of a note in `published` that an object was found damaged.
@@ -86,7 +87,7 @@ pub(crate) struct CatalogEntry {
 }
 
 impl CatalogEntry {
-    /// Whether this manifest is a later one than `other`, and lists all its entries.
+    /// Whether this manifest is a later one than `other`, and covers all log entries that `other` covers.
     pub(crate) fn includes(&self, other: &ManifestName) -> bool {
         let own = &self.name;
         // Whether this manifest's list begins no later than that of `other`. A name's field `full` encodes
@@ -123,7 +124,9 @@ pub struct Catalog {
     pub(crate) names: Vec<ManifestName>,
     /// The newest readable manifest of each group, in the order of the groups.
     pub(crate) entries: Vec<CatalogEntry>,
-    /// Maps each group of segments that was not read to the group of the whole manifest that has replaced it.
+    /// Maps each group of segments that was not read to the group of the *whole* manifest that has replaced
+    /// it. A whole manifest is one that is not a segment. A group is identified by its writer and the field
+    /// `full` of its manifests' names.
     absorbed: BTreeMap<(Id, u64), (Id, u64)>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(ManifestName, String)>,
@@ -138,7 +141,7 @@ pub struct Catalog {
     pub(crate) written: BTreeMap<String, i64>,
     /// Full backups and increments by name, once they are listed.
     pub(crate) objects: BTreeMap<String, Object>,
-    /// Increments that begin before this entry were not listed.
+    /// Increments that begin before this Raft index are not in `objects`.
     pub(crate) listed_from: u64,
 }
 
@@ -157,7 +160,7 @@ impl Catalog {
     /// is listed again. The manifest counts as missing only if it is still listed then.
     pub(crate) async fn of_manifests(archive: &Archive, cache: &mut Cache) -> Result<Catalog, Error> {
         let mut gone_before = BTreeSet::new();
-        for _ in 0..LISTINGS {
+        for _ in 0..MAX_LISTINGS {
             let mut catalog = Catalog::of_names(archive).await?;
             let gone = catalog.read_manifests(archive, cache).await?;
             if gone.is_subset(&gone_before) || is_planted(Fault::SkipsReplacedManifest) {
@@ -185,8 +188,8 @@ impl Catalog {
         Ok(all)
     }
 
-    /// Lists the full backups, and the increments from an entry on. Called after the manifests were read,
-    /// since objects are written before their manifest.
+    /// Lists the full backups, and the increments that begin at the Raft index `from` or later. Called after
+    /// the manifests were read, since objects are written before their manifest.
     pub(crate) async fn list_objects(&mut self, archive: &Archive, from: u64) -> Result<(), Error> {
         self.listed_from = from;
         let first = if from == 0 { String::new() } else { format!("{from:020}") };
@@ -366,8 +369,8 @@ impl Catalog {
         other.follows(&end.name) || legacy::replaces(&self.entries, other, end)
     }
 
-    /// The revision at which a later timeline has begun that has no backup yet, if `timeline` was not written
-    /// since.
+    /// If a note shows that a new timeline, which has no backup yet, has begun after the newest manifest of
+    /// `timeline`, returns the revision at which the new timeline began.
     pub fn successor(&self, timeline: &Timeline) -> Option<i64> {
         let notes = self.markers.keys().filter_map(|file| parse_beginning(file));
         notes.filter(|(_, after)| *after == timeline.end.name.file).map(|(revision, _)| revision).max()
@@ -401,7 +404,8 @@ impl Catalog {
             logs.chain(self.tails.iter().map(|tail| &tail.log)).flatten().any(|part| part.name == name)
         };
         // Different timelines reuse the same indexes. An increment may belong to another timeline's broken
-        // manifest if it lies in that manifest's range and was written before it.
+        // manifest if the increment ends within that manifest's indexes and was written no later than the
+        // manifest.
         let is_of_other_timeline = |last: u64, written: i64| {
             self.broken.iter().any(|(name, _)| {
                 let published = self.markers.get(&name.file).or(self.written.get(&name.file));
@@ -449,7 +453,8 @@ impl Catalog {
             .collect()
     }
 
-    /// The objects of a timeline that the listing must show.
+    /// The objects that a timeline's manifests and tails name, except for the increments before
+    /// `listed_from`. Each of them should be in `objects`.
     fn listed<'a>(&self, timeline: &'a Timeline) -> impl Iterator<Item = Listed<'a>> {
         let tails = timeline.tail_parts().filter(|part| part.first >= self.listed_from);
         let tails = tails.map(|part| (part.name.as_str(), part.stored.as_ref()));

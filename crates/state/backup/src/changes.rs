@@ -9,7 +9,8 @@ use std::sync::Arc;
 use api::etcdserverpb::InternalRaftRequest;
 use apply::{Alarms, Cluster, Shared};
 
-/// The most changes that are listed. The list keeps the first change and the newest ones.
+/// The maximum number of listed changes. If there are more, the list keeps the first change and the newest
+/// ones.
 const LISTED: usize = 20;
 
 /// The changes within one revision, the oldest first.
@@ -23,7 +24,8 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Records what the entry after `index` has changed, if anything.
+    /// Records what the entry after `index` has changed, if anything. `request` is that entry's request, and
+    /// `before` and `after` summarize the states around the entry.
     pub(crate) fn note(
         &mut self,
         index: u64,
@@ -96,8 +98,8 @@ impl Summary {
         } else if tenancy.tenants() != later.tenants() {
             "tenants were changed".to_owned()
         } else if tenancy.keep_history() == later.keep_history() && tenancy != later {
-            // Neither the tenants nor that setting differ, so the difference is a client's compaction
-            // request.
+            // Neither the tenants nor the `keep_history` setting differ, so the difference is a client's
+            // compaction request.
             "a client compacted the history".to_owned()
         } else if self.alarms != after.alarms {
             "alarms were raised or cleared".to_owned()

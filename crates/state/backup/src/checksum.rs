@@ -48,8 +48,8 @@ impl Checksum {
         // `is_present` determines from a snapshot's size whether it ends with a trailer.
         let left = if is_snapshot && bolt::digest::is_present(size) { size - LENGTH as u64 } else { size };
         let mut state = HashState { body: Digest::default(), left, trailer: Vec::new() };
-        // A background job pauses in proportion to the work of its own thread, so it must hash on that
-        // thread.
+        // A background job pauses in proportion to the work that its own thread does. Hashing on a separate
+        // thread would escape that limit, so such a job hashes inline.
         if size < THREAD_THRESHOLD || pace::is_background() {
             return Ok(Checksum::Inline(Box::new(state)));
         }
@@ -64,7 +64,7 @@ impl Checksum {
     pub(crate) fn add(&mut self, piece: &Bytes) {
         match self {
             Checksum::Inline(state) => state.add(piece),
-            // This fails only after a panic, which `finish` passes on.
+            // Sending fails only if the hashing thread has panicked, and `finish` passes that panic on.
             Checksum::OnThread(pieces, _) => _ = pieces.send(piece.clone()),
         }
     }

@@ -19,7 +19,7 @@ use crate::objects::Objects;
 use crate::relatives::Relatives;
 use crate::search::{HEARTBEAT, RestorePoint, Until, Wanted, settle};
 
-/// The folder or bucket of the backups, and their keys.
+/// The folder or bucket of the backups, and their encryption keys.
 #[derive(Clone, Debug)]
 pub struct Store {
     /// The folder or bucket.
@@ -146,7 +146,8 @@ impl Store {
             return Ok(own);
         }
         let all = self.settled(own).await;
-        // Use the only ID that has the state, provided that `own` is the successor of all related IDs.
+        // Use the only ID that has the state, provided that `own` is the *successor*: the current ID, which
+        // has replaced all related IDs.
         all.follow(own, wanted)
             .filter(|_| all.successor(own) == Some(own))
             .ok_or_else(|| Vec::from_iter(having))
@@ -202,8 +203,8 @@ impl Choice {
         }
         let competitors = found.retired_competitors.iter().filter(|_| self.wanted.timeline.is_none());
         caveats.extend(competitors.map(|(timeline, end)| Caveat::RetiredCompetitor(*timeline, *end)));
-        // The newest timeline may be of machines that were started without their data, and have backed up an
-        // empty cluster. So an older timeline with data is mentioned.
+        // The newest timeline may come from machines that were started without their data, and so have backed
+        // up an empty cluster. So an older timeline with data is mentioned.
         let other = self
             .relatives
             .alternative(cluster, found.timeline)

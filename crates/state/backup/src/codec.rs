@@ -10,13 +10,14 @@ use crate::encryption::{Decryptor, Encryptor, Key, Keys};
 use crate::error::Error;
 use crate::manifest::{Stored, hex};
 
-/// The uncompressed bytes of a frame.
+/// The maximum size of a frame before compression, in bytes.
 const FRAME: usize = 1 << 20;
 
 /// The zstd level. It is the fastest of the usual ones, since a backup shares the CPU with clients' requests.
 const LEVEL: i32 = 1;
 
-/// The start of a skippable frame with four bytes of content.
+/// The start of the skippable frame that precedes each compressed frame: zstd's magic number for skippable
+/// frames, and the size of the content, which is four bytes.
 const LENGTH_FRAME: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0];
 /// The size of the skippable frame: its start, and the length of the next frame.
 const HEAD: usize = LENGTH_FRAME.len() + 4;
@@ -49,8 +50,8 @@ impl Encoder {
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let Some(frame) = &mut self.frame else { return self.seal(bytes) };
         frame.extend_from_slice(bytes);
-        while let Some(full) = self.frame.as_mut().filter(|frame| frame.len() >= FRAME) {
-            let compressed = compress(&full.split_to(FRAME))?;
+        while let Some(buffered) = self.frame.as_mut().filter(|frame| frame.len() >= FRAME) {
+            let compressed = compress(&buffered.split_to(FRAME))?;
             self.seal(&compressed)?;
         }
         Ok(())
@@ -94,7 +95,8 @@ impl Encoder {
     }
 }
 
-/// Compresses one frame, and checks that it decompresses to the same bytes.
+/// Compresses one frame, and checks that it decompresses to the same bytes. Returns the skippable frame with
+/// the length, followed by the compressed frame.
 fn compress(plain: &[u8]) -> Result<Vec<u8>, Error> {
     let mut compressor = zstd::bulk::Compressor::new(LEVEL).map_err(Error::local)?;
     compressor.include_checksum(true).map_err(Error::local)?;

@@ -42,7 +42,8 @@ pub struct Status {
     pub gaps_found: u64,
     /// The timelines of other clusters that write to the same folder.
     pub conflicts: Vec<Id>,
-    /// The connected members that have not registered in this folder.
+    /// The connected members whose `--backup-url` may lead elsewhere: each member registers by keeping an
+    /// empty object in its folder, and this folder lacks theirs.
     pub unregistered: Vec<u64>,
     /// When a restore drill last succeeded.
     pub drilled: Option<i64>,
@@ -55,8 +56,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// The problems to report: all that makes a restore without flags fail or uncertain, and all that lets
-    /// the bucket grow.
+    /// The problems to report. Failed backups, competing timelines and failed drills endanger a restore with
+    /// the default flags. Failed deletions let the bucket grow.
     pub fn problems(&self) -> impl Iterator<Item = (Kind, String)> {
         let error = self.error.iter().map(|error| (Kind::BackupFails, error.clone()));
         let conflicts = self.conflicts.iter().map(|other| (Kind::BackupConflict, conflict_text(*other)));
@@ -98,7 +99,7 @@ pub enum RequestError {
     /// The writer has exited, with the cause that was passed to [`Control::fail`].
     #[error("{0}")]
     WriterExited(String),
-    /// The writer was told to wind down.
+    /// The writer was told to cancel its work, by [`Control::wind_down`].
     #[error("the member is stopping")]
     Stopping,
 }
@@ -111,8 +112,8 @@ pub(crate) struct State {
     pub(crate) status: Status,
     /// The published manifest that ends with `status.newest`.
     pub(crate) published: Option<Arc<Manifest>>,
-    /// While a full backup is being written: the index of an entry before its state. The log after that entry
-    /// is needed.
+    /// Set while a full backup is being written: a log index that is not later than that backup's state. The
+    /// increments that follow the backup need the log after this index.
     pub(crate) full_after: Option<u64>,
     /// When the running round began, or last published a manifest.
     pub(crate) progressed_at: Option<Instant>,
@@ -163,9 +164,9 @@ impl Control {
         self.state.lock().source_clusters.clone()
     }
 
-    /// The index after which the writer needs the log; none while increments are failing. During the upload
-    /// of a large backup, clients may write more than the WAL retains for a failing writer, so a healthy
-    /// writer pins the log.
+    /// The index after which the writer needs the log; none while increments are failing. For a failing
+    /// writer, the WAL retains only a limited amount. Clients may write more than that amount during the
+    /// upload of a large backup, so a healthy writer pins the log at this index.
     pub fn log_needed_after(&self) -> Option<u64> {
         let state = self.state.lock();
         let published = state.published.as_ref().filter(|_| state.status.failures == 0);

@@ -26,8 +26,8 @@ pub(crate) async fn run(
     attempts: &Attempts<'_, impl Source>,
 ) {
     let Some(schedule) = schedule else { return std::future::pending().await };
-    // When this leader first had a backup, or last attempted a drill, by the monotonic clock and by the wall
-    // clock.
+    // The start of the wait for the next drill, as a pair of monotonic time and wall-clock time. The wait
+    // starts when this leader first has a backup, and again after each drill.
     let mut waiting_since = None;
     let mut was_skipped = false;
     loop {
@@ -69,9 +69,10 @@ pub(crate) async fn run(
                 let status = &mut state.status;
                 (status.drilled, status.drill_failures, status.drill_error) = (Some(source.time()), 0, None);
             }
-            // The member itself reports why it has skipped the drill.
+            // `Source::drill` has already reported why it skipped the drill.
             Err(Error::Skipped(_)) => {}
-            // The writer reports a location that is away, which is no evidence of damaged backups.
+            // The backup location is away, such as an unmounted share. That is no evidence of damaged
+            // backups, and the writer already reports it.
             Err(Error::Away(_)) => {}
             // The backup was pruned during the drill. The next drill starts at once, with the new full
             // backup.

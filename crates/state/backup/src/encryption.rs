@@ -46,13 +46,13 @@ impl std::fmt::Debug for Key {
 /// The word that turns encryption off if it is the first item in a list of key files.
 const NONE: &str = "none";
 
-/// The keys of a cluster's backups. The first one encrypts, and all of them decrypt.
+/// The keys of a cluster's backups. The first key encrypts new objects, and any of the keys can decrypt.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
     list: Vec<Key>,
     /// True if the operator has turned encryption off, so that the keys only decrypt.
     is_off: bool,
-    /// The name of an unknown setting that was probably meant to name the key.
+    /// The name of an unknown setting that is probably a misspelled `--backup-key-file`.
     pub(crate) misspelled: Option<String>,
 }
 
@@ -109,8 +109,8 @@ impl Keys {
         self.list.iter().any(|key| key.id() == id)
     }
 
-    /// Begins to decrypt the object `name` with the key `id`. If the manifest names no key, all keys are
-    /// tried. An object that is not encrypted passes unchanged.
+    /// Begins to decrypt the object `name`. `id` is the key that the manifest names. If it is `None`, all
+    /// keys are tried. An object that is not encrypted passes unchanged.
     pub(crate) fn decryptor(&self, name: &str, id: Option<&str>) -> Result<Decryptor, Error> {
         let fits = |key: &&Key| id.is_none_or(|id| key.id() == id);
         let file_keys: Vec<Key> = self.list.iter().filter(fits).cloned().collect();
@@ -199,8 +199,11 @@ fn nonce(chunk: u64, is_last: bool) -> Nonce {
 /// Encrypts an object piece by piece.
 pub(crate) struct Encryptor {
     key: LessSafeKey,
+    /// The number of the next chunk.
     chunk: u64,
+    /// The input that is not encrypted yet.
     waiting: BytesMut,
+    /// The output that the caller has not taken yet.
     ready: BytesMut,
 }
 
@@ -246,12 +249,14 @@ pub(crate) struct Decryptor {
     is_key_known: bool,
     name: String,
     stage: Stage,
+    /// The number of the next chunk.
     chunk: u64,
+    /// The input that is not decrypted yet.
     waiting: BytesMut,
 }
 
 enum Stage {
-    /// The head has not arrived yet.
+    /// The header has not arrived yet.
     Head,
     /// The object is not encrypted.
     Plain,
@@ -274,8 +279,8 @@ impl Decryptor {
             Stage::Head => {}
             Stage::Plain => plaintext = self.waiting.split(),
             Stage::Sealed(_) => {
-                // The last chunk has another nonce, so a chunk is decrypted only once another byte follows
-                // it.
+                // The nonce depends on whether a chunk is the last one. So a chunk is decrypted here only
+                // once a further byte shows that it is not the last.
                 while self.waiting.len() > CHUNK + TAG {
                     let chunk = self.waiting.split_to(CHUNK + TAG);
                     plaintext.extend_from_slice(&self.decrypt(&chunk, false)?);

@@ -32,7 +32,7 @@ pub enum Error {
     Ambiguous(String),
     /// No backup has the requested state.
     NotCovered(String),
-    /// The cluster or this machine failed.
+    /// An operation on the cluster or on this machine has failed, such as writing a local file.
     Local(String),
     /// A job was not run, because it does not fit into the memory or on the disk. The backups may be intact.
     Skipped(String),

@@ -1,10 +1,10 @@
 //! Reads keys from backups without writing to a disk.
 //!
-//! Whether an entry changes a key, and which revision it gets, can depend on other keys: on those that it
-//! compares, deletes or updates in part, and on those with a lease. It depends on the *value* of another key
-//! only if a transaction compares that value. So the increments are read twice: a scan collects the keys that
-//! entries depend on, and then they are replayed. The replay runs in memory, on a state without history that
-//! has only these keys and values.
+//! Whether an entry changes a key, and which revision it gets, can depend on other keys: on the keys that the
+//! entry compares, deletes, or puts with `ignore_value` or `ignore_lease`, and on the keys with a lease. It
+//! depends on the *value* of another key only if a transaction compares that value. So the increments are
+//! read twice: a scan collects the keys that entries depend on, and then they are replayed. The replay runs
+//! in memory, on a state without history that has only these keys and values.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::pin::pin;
@@ -48,8 +48,8 @@ pub async fn get(
     range: &KeyRange,
 ) -> Result<(RestorePoint, Vec<KeyValue>), Error> {
     let (found, pairs) = read_by_any_route(archive, wanted, range).await?;
-    // All states with one revision have the same keys, so the caveats about other states of that revision are
-    // dropped.
+    // All states with one revision have the same keys, so the result omits the two fields that warn about
+    // other states of that revision, `hidden_by` and `changes`.
     Ok((RestorePoint { hidden_by: None, changes: Changes::default(), ..found }, pairs))
 }
 
@@ -238,7 +238,8 @@ impl Needed<'_> {
     }
 }
 
-/// A row's name, which is its revision, and its record.
+/// A row is one version of a key in the bucket `REVISIONS`. The pair has the row's *name*, which is its
+/// encoded revision, and its *record*, which is an encoded `KeyValue`.
 type Row = (Vec<u8>, Vec<u8>);
 
 /// Collects the current row of each needed key from a full backup.

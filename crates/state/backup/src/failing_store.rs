@@ -1,5 +1,5 @@
 //! An object store in memory for tests. It can delay or lose requests and responses, refuse writes, and
-//! simulate a network share that is unmounted.
+//! simulate that the network file system with the objects, the *share*, is unmounted.
 
 use std::fmt;
 use std::ops::Range;
@@ -61,7 +61,7 @@ struct Share {
     /// The name that distinguishes this store's URL from those of other stores.
     name: Mutex<String>,
     mounted: Mutex<Mounted>,
-    /// How often another file system has replaced the share.
+    /// How many times another file system has replaced the share.
     replacements: AtomicU64,
     objects: Mutex<InMemory>,
     /// The objects that were written to the mount point while the share was unmounted.

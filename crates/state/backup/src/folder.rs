@@ -1,8 +1,8 @@
 //! Stores backup objects as files in a directory.
 //!
-//! The folder is often on the disk of the log. If a backup were synced as a whole, the log's syncs would wait
-//! until it is written. So files are written and read at the pace of the calling thread: see
-//! [`backend::pace`].
+//! The folder is often on the same disk as the Raft log. If a backup were synced as a whole, the log's syncs
+//! would wait until the backup is written. So files are written and read at the pace of the calling thread:
+//! see [`backend::pace`].
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, Metadata, Permissions};
@@ -80,8 +80,9 @@ fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
     }
 }
 
-/// Creates a file that the same users can read as its folder. If the file gets another group than the folder,
-/// the folder's group needs the file's read permission for others.
+/// Creates a file that is readable by the same users as its folder, whose metadata is `dir`. The file may get
+/// another group than the folder, and the members of the folder's group then count as "others" for it. So if
+/// that group may read the folder, the file is created readable by others.
 fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
     // The folder's read and write permissions, and always those of the owner.
     let allowed = dir.mode() & 0o666 | 0o600;
@@ -99,7 +100,8 @@ fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
     Ok(file)
 }
 
-/// Writes `pieces` to `file`, and syncs it. Fails if they end before `size` bytes without an empty piece.
+/// Writes `pieces` to `file`, and syncs it. Fails unless the pieces have exactly `size` bytes, or the last
+/// one is empty, which marks the end of the data.
 fn fill(
     file: &File,
     size: u64,
@@ -107,7 +109,7 @@ fn fill(
     to_error: impl Fn(io::Error) -> String,
 ) -> Result<(), String> {
     // While this guard lives, the pauses for other disk users end after `SMALL_FILE_PATIENCE`.
-    let _hurry = (size <= SMALL_FILE).then(|| Pace::current().hurry_after(SMALL_FILE_PATIENCE).enter());
+    let _pause_limit = (size <= SMALL_FILE).then(|| Pace::current().hurry_after(SMALL_FILE_PATIENCE).enter());
     // This writer flushes the file in small steps, with the pauses of the thread's pace in between.
     let mut stepped = SteppedFile::new(file);
     let mut written = 0;
@@ -125,7 +127,7 @@ fn fill(
     file.sync_all().map_err(to_error)
 }
 
-/// The finished files and the folders in `dir` whose names are `from` or later.
+/// The finished files and the folders in `dir` whose names sort at or after `from`.
 ///
 /// # Errors
 /// A system call fails, other than for an entry that was removed meanwhile. A partial listing would be

@@ -1,6 +1,6 @@
 //! Decides how much of its folder a leader checks in each round, so that the cost of a round does not grow
-//! with the folder. A poll has *news* if it finds a file of another process, or misses the leader's own
-//! marker.
+//! with the folder. A poll has *news* if it finds a file of another process, or finds that the leader's own
+//! marker is gone.
 //!
 //! | step | lists | when |
 //! |---|---|---|
@@ -23,10 +23,10 @@ use crate::manifest::{Id, IncrementName, LOGS, Manifest, ManifestName, Owner, PU
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Timeline};
 
-/// The shortest pause between spot checks, and the longest between polls. The first round after this pause
-/// notices a loss within a minute. A round with an increment is safe without a poll, since its manifest shows
-/// any conflict to readers.
-const POLLS: Duration = Duration::from_secs(35);
+/// The time after which a poll and a spot check are due again. They run in the first round after that time,
+/// so a lost object is noticed within a minute. Until then, only rounds without an increment poll. A round
+/// with an increment is safe without a poll, since its manifest shows any conflict to readers.
+const POLL_INTERVAL: Duration = Duration::from_secs(35);
 
 /// How many of the newest increments a spot check lists.
 const SPOT_CHECKED: usize = 180;
@@ -36,7 +36,7 @@ const SPOT_CHECKED: usize = 180;
 pub(crate) const SCAN_PERIOD: Duration = Duration::from_secs(55);
 
 /// The shortest pause between audits.
-const AUDITS: Duration = Duration::from_secs(900);
+const MIN_AUDIT_PAUSE: Duration = Duration::from_secs(900);
 
 /// How much each name that an audit has listed adds to the pause before the next audit.
 const AUDIT_PER_NAME: Duration = Duration::from_secs(2);
@@ -99,8 +99,8 @@ impl FolderChecks {
     }
 
     /// Makes an audit due if the newest backup has lost an object, or if the first or the last of
-    /// `range_starts` is gone. `manifest` is the newest manifest, with the path of its last published version
-    /// that is not a segment.
+    /// `range_starts` is gone. `manifest` is the newest manifest, paired with the path under which it was
+    /// last published in full, rather than as a segment.
     pub(crate) async fn spot_check(
         &mut self,
         archive: &Archive,
@@ -122,7 +122,7 @@ impl FolderChecks {
                 self.inventory_due = now;
             }
         }
-        self.poll_due = now + POLLS;
+        self.poll_due = now + POLL_INTERVAL;
         Ok(())
     }
 
@@ -144,7 +144,8 @@ impl FolderChecks {
         // Listing from index 0 makes this audit an inventory.
         let from = if now >= self.inventory_due { 0 } else { first };
         catalog.list_objects(archive, from).await?;
-        // Whether `name` is a manifest's increment that begins before `index`.
+        // Whether `name` is an increment that begins before `index`, and belongs to a manifest rather than to
+        // a tail.
         let is_before = |name: &str, index| {
             IncrementName::parse(name).is_some_and(|name| name.owner == Owner::Manifest && name.first < index)
         };
@@ -152,11 +153,11 @@ impl FolderChecks {
         // has a marker.
         let names =
             catalog.objects.keys().filter(|name| !is_before(name, first)).count() + 2 * catalog.names.len();
-        self.audit_due = now + AUDITS.max(AUDIT_PER_NAME * names as u32);
+        self.audit_due = now + MIN_AUDIT_PAUSE.max(AUDIT_PER_NAME * names as u32);
         if from == 0 {
             self.inventory_due = now + INVENTORY_PER_NAME * catalog.objects.len() as u32;
         }
-        self.poll_due = now + POLLS;
+        self.poll_due = now + POLL_INTERVAL;
         // Keep the earlier findings only for the increments that were not listed this time.
         self.defects.retain(|name, _| is_before(name, from));
         self.defects.extend(timeline.into_iter().flat_map(|timeline| catalog.known_defects(timeline)));
@@ -164,8 +165,8 @@ impl FolderChecks {
     }
 }
 
-/// Whether the full backup and the newest increments of `manifest` exist, and the manifest at the path
-/// `whole` does.
+/// Whether all of these exist: the full backup of `manifest`, its newest increments, and the manifest at the
+/// path `whole`, which is not a segment.
 async fn has_objects(archive: &Archive, manifest: &Manifest, whole: &str) -> Result<bool, Error> {
     let objects = &archive.objects;
     if !objects.exists(&manifest.full.name).await? || !objects.exists(whole).await? {

@@ -2,8 +2,8 @@
 //!
 //! A gap arises when the WAL has dropped entries before they were backed up, or when objects are lost. A
 //! listing alone cannot show gaps: pruning also leaves holes between old backups, and deletes the manifests
-//! that reveal a loss. So the leader records the gaps that it has found in its manifests. `cairn status`, the
-//! metrics and `cairn backup list` all read them through [`current`].
+//! that reveal a loss. So when the leader finds a gap, it records the gap in the manifests that it writes.
+//! `cairn status`, the metrics and `cairn backup list` all read them through [`current`].
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
 /// The fewest seconds for which a gap is reported, even if the retention is shorter.
-const SHORTEST_REPORT: i64 = 3_600;
+const MIN_REPORTED_SECONDS: i64 = 3_600;
 
 /// Consecutive revisions that cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Gap {
     /// Whether the retention would have deleted the gap's revisions anyway by the uptime `now`.
     pub(crate) fn has_aged_out(self, now: i64, retention: Retention) -> bool {
         // `retention.all` is the seconds for which every point in time is kept.
-        now - self.uptime > retention.all.max(SHORTEST_REPORT)
+        now - self.uptime > retention.all.max(MIN_REPORTED_SECONDS)
     }
 
     /// Whether the two gaps have a revision in common.
@@ -76,8 +76,8 @@ pub(crate) fn current(mut gaps: Vec<Gap>, ranges: &[(Moment, Moment)]) -> Vec<Ga
 }
 
 impl Timeline {
-    /// The gaps that have not aged out: those that its leaders have listed, and those that the `defects`
-    /// cause.
+    /// The gaps of this timeline that have not aged out: those that leaders have recorded in its newest
+    /// manifest, and those that the `defects` cause.
     pub fn gaps(&self, defects: &Defects) -> Vec<Gap> {
         let uptime = Uptime::of(self);
         let now = uptime.total();

@@ -32,10 +32,11 @@ pub struct History {
 }
 
 impl History {
-    /// Lists the timeline that has the wanted state, or else the latest one.
+    /// Opens the history of the timeline that has the wanted state, or else of the latest timeline.
     ///
     /// # Errors
-    /// The bucket failed, there are no backups that the keys open, or the operator must choose.
+    /// The bucket failed, the given encryption keys decrypt no full backup, or the operator must choose a
+    /// timeline.
     pub async fn open(archive: &Archive, wanted: Wanted) -> Result<History, Error> {
         let catalog = Catalog::load(archive).await?;
         let timelines = catalog.timelines();
@@ -114,8 +115,9 @@ impl History {
     /// Returns a route that passes the state of `revision`, and continues to revision `until` or to the next
     /// gap.
     ///
-    /// The route begins `earlier` full backups before the last one that precedes that state. It never begins
-    /// before a gap, or before the last full backup at or below revision `floor`.
+    /// With `earlier` = 0, the route begins at the last full backup at or below `revision`. Otherwise it
+    /// begins `earlier` full backups before that one. It never begins before a gap, or before the last full
+    /// backup at or below revision `floor`.
     ///
     /// # Errors
     /// No route passes that state.
@@ -151,8 +153,8 @@ impl History {
         self.archive.keys.encrypts() && route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none())
     }
 
-    /// Excludes the object that a replay has found damaged, missing or archived from later routes, and
-    /// returns the cause.
+    /// Takes the error of a replay that has found an object damaged, missing, or moved to the bucket's
+    /// archive storage. Excludes that object from later routes, and returns the cause.
     ///
     /// # Errors
     /// Returns `error` if it names no object, or one that is already excluded.

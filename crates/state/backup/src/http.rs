@@ -48,7 +48,8 @@ const BUFFERED: usize = 4 << 20;
 /// The lowest assumed rate of an upload, in bytes per second.
 const MIN_BYTES_PER_SECOND: usize = 100_000;
 
-/// The bytes by which the progress of an upload is measured.
+/// The size of the pieces in which a request's body is sent. Each piece that the connection accepts counts as
+/// progress.
 const PIECE: usize = 64 << 10;
 
 /// The advice for an operator who has no AWS credentials.
@@ -275,7 +276,8 @@ async fn while_progressing<T>(
     }
 }
 
-/// The statuses with which servers reject the optional feature that a request uses, if it uses one.
+/// If `request` uses an optional feature, which is a conditional write or a bulk delete, returns the statuses
+/// with which servers reject that feature.
 fn rejections(request: &HttpRequest) -> &'static [u16] {
     match *request.method() {
         Method::PUT if request.headers().contains_key(IF_NONE_MATCH) => &[400, 405, 501],
@@ -287,8 +289,8 @@ fn rejections(request: &HttpRequest) -> &'static [u16] {
     }
 }
 
-/// The server has rejected a conditional write or a bulk delete. The library neither retries this error nor
-/// hides its type.
+/// The server has rejected a conditional write or a bulk delete. The library does not retry this error, and
+/// keeps it in its chain of sources, where [`is_unsupported`] finds it.
 #[derive(Debug)]
 struct Unsupported(StatusCode);
 
@@ -300,7 +302,8 @@ impl fmt::Display for Unsupported {
 
 impl StdError for Unsupported {}
 
-/// True if a request may succeed without its optional feature.
+/// True if `error` means that the optional feature of a request is not supported, so that the request may
+/// succeed without that feature.
 pub(crate) fn is_unsupported(error: &object_store::Error) -> bool {
     use object_store::Error::{NotImplemented, NotSupported};
     matches!(error, NotImplemented { .. } | NotSupported { .. })

@@ -2,7 +2,8 @@
 //! their states.
 //!
 //! The object is a protobuf message. Its fields never change their meaning; a reader refuses a `format` that
-//! it does not know. It is written in pieces, since concatenated messages are read as one.
+//! it does not know. The message is written in pieces, each encoded as a message of its own. That works
+//! because protobuf reads concatenated messages as one.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,7 +25,8 @@ struct Encoded {
     /// Each is a `raftpb.Entry`.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
-    /// Samples of the time index: when the leader first saw some of the states after these entries, in order.
+    /// Samples of the time index, in order. Each has the state after one of these entries, and the time at
+    /// which the leader first saw that state. Not every entry has a sample.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
     /// When each state was current. Absent in the increments of the first release: see `legacy`.
@@ -41,9 +43,11 @@ pub(crate) struct Increment {
     pub term_before: Term,
     /// The entries. There is at least one, and their indexes are consecutive.
     pub entries: Vec<Entry>,
-    /// When states within these entries were first seen.
+    /// For some of these entries, the state after the entry and the time at which the leader first saw that
+    /// state.
     pub moments: Vec<Moment>,
-    /// When the states after these entries, and the state before them, were current.
+    /// When each state was current: the state before the first entry, and the states that the entries
+    /// produce.
     pub spans: Vec<Span>,
 }
 

@@ -3,7 +3,7 @@
 //!
 //! | written by | what differs |
 //! |---|---|
-//! | the first release | Names of manifests have no timeline, writer and sequence number, but only a *history* number, which that release used in place of a timeline. Manifests do not record which ones precede them, or whether their writer has stopped. They have no markers, and are deleted without regard to those of later writers. Objects have no `stored`, and increments no spans. |
+//! | the first release | Names of manifests have no timeline, writer and sequence number, but only a *history* number, which that release used in place of a timeline. Manifests do not record which ones precede them, or whether their writer has stopped. Manifests have no markers, and this release deletes the manifests of later releases without deleting their markers. Manifests lack the field `stored`, which tells how an object is stored, and increments have no spans. |
 //! | up to 0.4 | Manifests have no uptime. A leader of these releases mistakes segments for ordinary manifests, and may delete the manifest whose name has the index of the full backup. So a sealed manifest, on which segments depend, never has that name. |
 //! | up to 0.5 | Manifests name no members. |
 //!
@@ -52,7 +52,8 @@ pub(crate) fn follows(own: &ManifestName, other: &ManifestName) -> bool {
     own.timeline == other.timeline && own.last > other.last
 }
 
-/// Whether a later leader of the first release may have pruned a missing manifest, and left its marker.
+/// Whether the manifest `missing` may have been pruned by a leader that ran the first release and wrote a
+/// later backup. Such a leader leaves the manifest's marker behind.
 pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) -> bool {
     let is_later =
         |own: &ManifestName| own.is_legacy && (own.history, own.full) > (missing.history, missing.full);
@@ -63,10 +64,10 @@ pub(crate) fn may_have_pruned(entries: &[CatalogEntry], missing: &ManifestName) 
 /// higher history number alone does not prove that, since two histories could be written at the same time.
 pub(crate) fn replaces(entries: &[CatalogEntry], other: &CatalogEntry, end: &CatalogEntry) -> bool {
     // So the history of `other` must also have begun no earlier than the last state of `end`.
-    let own = entries.iter().filter(|entry| entry.name.history == other.name.history);
+    let of_other_history = entries.iter().filter(|entry| entry.name.history == other.name.history);
     (end.name.is_legacy || is_history(other.name.timeline))
         && other.name.history > end.name.history
-        && own.map(|entry| entry.manifest.full.time).min() >= Some(end.manifest.end().time)
+        && of_other_history.map(|entry| entry.manifest.full.time).min() >= Some(end.manifest.end().time)
 }
 
 /// Derives the spans of an increment of the first release, which stored only when each state was first seen.
@@ -97,7 +98,7 @@ fn state_before(timeline: &Timeline, parts: &[&Part], part: &Part) -> Option<Mom
 }
 
 /// The time of the last increment of the first release. Those increments have no periods, so the manifests do
-/// not show which earlier times can be restored.
+/// not show which times before the returned one can be restored.
 pub(crate) fn last_time(timeline: &Timeline) -> Option<i64> {
     let parts = timeline.manifests().flat_map(|manifest| &manifest.log);
     parts.filter(|part| part.stored.is_none()).map(|part| part.time).max()

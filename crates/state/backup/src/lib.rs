@@ -18,8 +18,9 @@
 //!                                        └─ restore ─▶ full ──increment──▶    the next timeline
 //! ```
 //!
-//! A cluster that is created again, restored or forced often keeps its id, but has other entries at the same
-//! indexes. Each such **timeline** has a random identity, and entries of two timelines are never combined.
+//! After a cluster is created again, restored, or started with `--force-new-cluster`, it often has the same
+//! id, but has other entries at the same indexes. The backups of one log are a **timeline**. Each timeline
+//! has a random identity, and entries of two timelines are never combined.
 //!
 //! # Properties
 //!
@@ -28,8 +29,8 @@
 //! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects,
 //!    and the leader restores its own backups on a schedule.
 //! 3. **Nothing deletes what a retained point in time needs**, whatever runs at the same time.
-//! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear
-//!    text into encrypted backups, nor deletes what they were to keep.
+//! 4. **A missing flag lowers no protection.** A member without a key writes no clear text into encrypted
+//!    backups. A member without a retention setting deletes nothing that the cluster's retention keeps.
 //! 5. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
 //! 6. **An absent location is not an empty one.** Nothing is written to a location that is away (such as an
 //!    unmounted share), and the backups have no gap while a running member has the entries. Every other gap

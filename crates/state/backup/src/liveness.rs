@@ -1,8 +1,9 @@
 //! Determines from a cluster's backup folder whether the cluster is running, and on which machines.
 //!
-//! A reader writes a request note, and a running leader responds within [`HEARTBEAT`] seconds with a *sign of
-//! life*: a new manifest, or a note of its own while it has no full backup. Both name the members. A reader
-//! that cannot write waits for the manifest that even an idle leader publishes periodically.
+//! A *reader* is a process that wants to know this. It writes a request note into the folder, and a running
+//! leader responds within [`HEARTBEAT`] seconds with a *sign of life*: a new manifest, or a response note if
+//! the leader has no full backup yet. Both kinds of sign name the members. A reader that cannot write waits
+//! for the manifest that even an idle leader publishes periodically.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::search::HEARTBEAT;
 use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
 
-/// The prefix of a leader's response note. The prefix begins with [`RECHECK`], so pruning removes such a note
-/// after a day.
+/// The prefix of a leader's response note. It begins with [`RECHECK`], the prefix of request notes, so
+/// pruning removes both kinds of note after a day.
 const RUNNING: &str = "recheck-running-";
 
 impl Catalog {
@@ -48,8 +49,8 @@ impl Catalog {
         self.names.iter().map(|name| &name.file).chain(notes).map(String::as_str).collect()
     }
 
-    /// The name suffix of a note that requests the next sign of life. It changes with each sign of life, so a
-    /// stopped cluster gets only one note.
+    /// The name suffix of a note that requests the next sign of life. The suffix changes only when the signs
+    /// of life do, so all requests to a stopped cluster write the same note.
     pub(crate) fn request_suffix(&self) -> String {
         digest(String::from_iter(self.signs_of_life()).as_bytes())[..16].to_owned()
     }
@@ -107,8 +108,8 @@ pub(crate) async fn await_sign(
     .await
 }
 
-/// Whether a manifest continues the timeline after `end` within the time that a running leader needs for
-/// that.
+/// Requests a sign of life, and returns whether a manifest that follows `end` in its timeline appears within
+/// [`HEARTBEAT`] seconds.
 pub(crate) async fn is_written_again(archive: &Archive, end: &ManifestName) -> Result<bool, Error> {
     let continues = |now: &Catalog| {
         now.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end))
@@ -117,8 +118,9 @@ pub(crate) async fn is_written_again(archive: &Archive, end: &ManifestName) -> R
     Ok(request_and_wait(archive, &cause, HEARTBEAT, drop, continues).await?.is_some())
 }
 
-/// Writes a request note, and polls the folder until `has_responded`. A leader responds once to each `cause`.
-/// If the note cannot be written, the wait lasts `idle_wait` seconds.
+/// Writes a request note, and polls the folder until `has_responded`. `cause` is the suffix of the note's
+/// name, and a leader responds once to each name. If the note cannot be written, the wait lasts `idle_wait`
+/// seconds.
 async fn request_and_wait(
     archive: &Archive,
     cause: &str,

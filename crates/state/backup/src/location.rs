@@ -112,12 +112,14 @@ async fn compare(
     // marker.
     let is_own_marker = recorded.marker.starts_with(&cluster_folder(archive.cluster));
     if archive.root.exists(&recorded.marker).await? {
-        // Backups that were copied to another file system get a new marker, which the old copy lacks.
+        // The marker exists. If another cluster has recorded it, or the backups were copied to another file
+        // system, the location still needs a new marker. That marker distinguishes the location from the
+        // original backups, which lack it.
         let is_same = is_own_marker && !is_inherited && place.volume() == recorded.volume.as_ref();
         return Ok(if is_same { LocationStatus::Recorded } else { LocationStatus::Unmarked });
     }
-    // The status if the marker is really gone. Another cluster's marker is no evidence that this cluster has
-    // lost backups.
+    // `emptied` is the status if the marker was deleted, and is not merely unmounted. The loss of another
+    // cluster's marker is no evidence that this cluster has lost backups.
     let emptied = if is_own_marker { LocationStatus::Emptied } else { LocationStatus::Unmarked };
     let (now, before) = match (place, &recorded.volume) {
         _ if is_planted(Fault::MissingMeansEmptied) => return Ok(emptied),
@@ -133,8 +135,9 @@ async fn compare(
     } else if is_mounted_over && has_backups(archive).await? {
         LocationStatus::Unmarked
     } else if is_inherited && now.mount_point.len() >= before.mount_point.len() {
-        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on a file system
-        // above the recorded one.
+        // A promoted or restored cluster may run on a machine with a share of its own. That share is not just
+        // unmounted, because the directory would then be on a parent file system, with a shorter mount point
+        // than the recorded one.
         LocationStatus::Unmarked
     } else if now.mount_point == before.mount_point {
         LocationStatus::Away(format!("they were on another file system than the one at {}", now.mount_point))
@@ -151,7 +154,9 @@ async fn is_of_source(archive: &Archive, record: &Record) -> Result<bool, Error>
     match &record.copied_from {
         None => Ok(false),
         Some(_) if is_planted(Fault::CopyWritesToSource) => Ok(false),
-        // The source had recorded no location, as under release 0.8.0. A copy has the ID of its source.
+        // The source had recorded no location, as under release 0.8.0. A copy has the ID, and so the folder,
+        // of its source. So while the copy has recorded no location, any backups in that folder count as the
+        // source's.
         Some(source) if source.marker.is_empty() => {
             Ok(record.location.is_none() && has_backups(archive).await?)
         }

@@ -9,12 +9,13 @@
 //! CLUSTER/location/UNIQUE
 //! ```
 //!
-//! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss
-//! of the newest manifest would look like an older state. If a manifest is deleted before its marker has
-//! arrived, a tombstone with the suffix `.deleted` cancels the marker. A note `published/OBJECT.damaged`
-//! records that a full backup or an increment was found damaged, and `published/REVISION-MANIFEST.begun` that
-//! a new timeline has begun after that manifest. A note `published/recheck-CAUSE` makes a running leader read
-//! the folder and respond: see `liveness`. `tail` and `location` have objects of their own.
+//! The empty marker in `published` is written after the manifest and deleted before it. Without the marker,
+//! the loss of the newest manifest would go unnoticed: the backups would only seem to end at an older state.
+//! If a manifest is deleted before its marker has arrived, a tombstone with the suffix `.deleted` cancels the
+//! marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
+//! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
+//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` and
+//! `location` have objects of their own.
 //!
 //! A manifest has format 2 if it lists a compressed object, and otherwise format 1, which older releases read
 //! too. `legacy` reads the names and manifests of older folders.
@@ -31,7 +32,7 @@ use crate::gaps::Gap;
 use crate::legacy;
 use crate::retention::Retention;
 
-/// The folders below a cluster's.
+// The subfolders of a cluster's folder.
 pub(crate) const MANIFESTS: &str = "manifest";
 pub(crate) const PUBLISHED: &str = "published";
 pub(crate) const FULLS: &str = "full";
@@ -97,8 +98,8 @@ pub struct Full {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
     /// Whether the backup was written between two regular ones: because the increments had outgrown the
-    /// previous backup, or because a member with diverged data may have written it. Such a backup expires
-    /// together with the last regular one before it, and does not move the schedule.
+    /// previous backup, or because a member with diverged data may have written the previous backup. An extra
+    /// backup expires together with the last regular one before it, and does not move the schedule.
     #[serde(default, rename = "extra", skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
 }
@@ -182,7 +183,8 @@ pub struct Manifest {
     /// to release 0.7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unrestored: BTreeSet<Id>,
-    /// The manifests that precede this one: those of each of these writers, up to that sequence number.
+    /// Maps writers to sequence numbers. A writer's manifests up to its sequence number precede this
+    /// manifest.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) after: BTreeMap<Id, u64>,
     /// When a restore drill last succeeded in this timeline.
@@ -197,8 +199,8 @@ pub struct Manifest {
     /// True if the writer has stopped after this manifest.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closed: bool,
-    /// Set if the writer has replaced another writer that may still be running, in a source cluster. If that
-    /// writer runs, it publishes again shortly after this time.
+    /// The time at which this manifest's writer replaced the writer of a source cluster that may still be
+    /// running. If the replaced writer does run, it publishes again shortly after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
     /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent in older

@@ -12,8 +12,8 @@ use crate::manifest::MEMBERS;
 use crate::source::Source;
 use crate::writer::TICK;
 
-/// The first and the longest pause between a member's checks. The leader's pauses are twice as long, so a
-/// member checks between any two checks of the leader.
+/// The shortest pause and the longest pause between a member's checks. The leader's pauses are twice as long,
+/// so a member checks between any two checks of the leader.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1_800));
 
 /// Pauses that double while the cluster stays the same.
@@ -32,6 +32,7 @@ impl Pauses {
         self.last = (2 * self.last).clamp(PAUSES.0, PAUSES.1);
         let end = source.elapsed() + factor * self.last;
         while source.elapsed() < end {
+            // `watch` sleeps for the given time, but returns early if the term or the peers may have changed.
             source.watch(end.saturating_sub(source.elapsed())).await;
             let cluster = (source.term(), source.peers());
             if cluster != self.cluster {
@@ -52,7 +53,8 @@ pub(crate) fn name(member: u64) -> String {
 pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     let name = name(source.id());
     let mut pauses = Pauses::default();
-    // Until the member has caught up, it does not know the record, which decides whether it may write here.
+    // Until the member has caught up, it does not know the cluster's record of its backups, which decides
+    // whether the member may write to this location.
     while !source.is_current() {
         source.sleep(TICK / 10).await;
     }
@@ -78,8 +80,9 @@ pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
     }
 }
 
-/// On the leader, reports the members that are unregistered both before and after a pause, since a member may
-/// be about to register. A new leader reports them at once if no other member is registered. Never returns.
+/// On the leader, reports the unregistered members. A member may be about to register, so it is reported only
+/// if it is unregistered both before and after a pause. A new leader skips that pause if no other member is
+/// registered. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
     let mut pauses = Pauses::default();
     // The members that were unregistered before the last pause.

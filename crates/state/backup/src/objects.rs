@@ -5,7 +5,9 @@
 //! bulk deletes) are used until the bucket rejects them. Uploads get a checksum header once the bucket
 //! requires one.
 //!
-//! "The library" in this module and its submodules is the crate `object_store`.
+//! "The library" in this module and its submodules is the crate `object_store`. Here a *part* is a section of
+//! a multipart upload, and a *piece* is a chunk of any size in which an object's bytes are produced or read.
+//! "The cluster's marker" is the location marker.
 
 mod aws_container;
 mod aws_profile;
@@ -63,11 +65,11 @@ const UPLOADS: &str = "upload";
 const INVALID_SCHEME: &str = "a backup URL must begin with file://, s3://, gs:// or az://, as in \
                       file:///srv/backups or s3://bucket/path";
 
-/// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
-const CONFLICTS: usize = 3;
+/// The most attempts of a write for which the bucket reports a conflict with an object that does not exist.
+const CONFLICT_ATTEMPTS: usize = 3;
 
-/// How often a part of an upload is sent. The library does not retry a request that has failed after a long
-/// time.
+/// The most attempts to send one part of an upload. This module retries parts itself, because the library
+/// does not retry a request that has failed after a long time.
 const PART_ATTEMPTS: usize = 3;
 
 /// A folder of objects.
@@ -113,7 +115,7 @@ impl Url {
     }
 }
 
-/// The optional features that a bucket has rejected.
+/// The kinds of request that a bucket has rejected, and that are therefore no longer sent.
 #[derive(Default)]
 struct Rejected {
     conditional_writes: AtomicBool,
@@ -146,8 +148,8 @@ impl Objects {
         // `secrets::place` returns the URL without its credentials and options.
         let about = |why: &str| format!("{}: {why}", api::secrets::place(url));
         let mut warnings = Vec::new();
-        // The comment stays part of the URL, because earlier backups may have been written to the path that
-        // includes it.
+        // A `#` after a blank is probably a comment from an environment file. It stays part of the URL,
+        // because earlier backups may have been written to the path that includes the comment.
         if url.contains(" #") || url.contains("\t#") {
             warnings.push(
                 "the backup URL contains a # comment, which is treated as part of the URL; in an \
@@ -323,7 +325,8 @@ impl Objects {
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         self.require_writable().await?;
         let written = self.put_unguarded(name, bytes).await;
-        // If the share has gone meanwhile, the file may be on the local disk.
+        // If a network share was unmounted during the write, the file may have gone to the local disk
+        // instead. So the marker is checked again.
         self.require_marker().await.and(written)
     }
 
@@ -335,8 +338,8 @@ impl Objects {
         let path = self.path(name);
         let bytes = Bytes::from(bytes);
         let mut written = self.put_object(&path, bytes.clone()).await;
-        // A bucket with Object Lock rejects uploads without a checksum, and names this header. Retry with a
-        // checksum.
+        // A bucket with Object Lock rejects uploads without a checksum, and its error names the header
+        // `Content-MD5`. Retry with a checksum.
         if written.as_ref().is_err_and(|error| error.to_string().to_ascii_lowercase().contains("content-md5"))
         {
             self.rejected.uploads_without_checksum.store(true, Ordering::Relaxed);
@@ -345,13 +348,14 @@ impl Objects {
         written.map_err(Error::store("write", name))
     }
 
-    /// The client for uploads, if they need a checksum. A leader finds that out when it writes a small
-    /// object, which precedes any large one.
+    /// The client that adds checksums, if the bucket has rejected an upload without one. Only the write of a
+    /// small object detects that, but a leader always writes a small object before any large one.
     fn checksummed(&self) -> Option<&AmazonS3> {
         self.checksummed.as_deref().filter(|_| self.rejected.uploads_without_checksum.load(Ordering::Relaxed))
     }
 
-    /// Tries a conditional write first: some buckets require the condition, and some roles may not overwrite.
+    /// Writes an object to a bucket. It first tries to create the object on the condition that none exists,
+    /// because some buckets require that condition, and some access roles may not overwrite objects.
     async fn put_object(&self, path: &Path, bytes: Bytes) -> Result<(), StoreError> {
         let store = self.checksummed().map_or(&*self.store, |store| store);
         let overwrite = async || store.put(path, bytes.clone().into()).await.map(drop);
@@ -376,7 +380,7 @@ impl Objects {
             match async { self.store.get(path).await?.bytes().await }.await {
                 Ok(found) if found == bytes => return Ok(()),
                 Ok(_) => return overwrite().await,
-                Err(StoreError::NotFound { .. }) if attempts < CONFLICTS => {}
+                Err(StoreError::NotFound { .. }) if attempts < CONFLICT_ATTEMPTS => {}
                 Err(StoreError::NotFound { .. }) => {
                     let source = format!(
                         "the bucket repeatedly rejected the write as a conflict, although the object does \
@@ -425,9 +429,9 @@ impl Objects {
         let path = self.path(name);
         let to_error = || Error::store("write", name);
         let id = store.create_multipart(&path).await.map_err(to_error())?;
-        let note = format!("{UPLOADS}/{}", name.replace('/', "_"));
+        let id_object = format!("{UPLOADS}/{}", name.replace('/', "_"));
         let written = async {
-            self.put(&note, id.clone().into_bytes()).await?;
+            self.put(&id_object, id.clone().into_bytes()).await?;
             let path = &path;
             let id = &id;
             let uploads = stream::try_unfold((content, 0), |(mut content, number)| async move {
@@ -449,7 +453,7 @@ impl Objects {
         };
         let written = written.await;
         if written.is_ok() || abort_upload(store, &path, &id).await {
-            let _ = self.delete(&note).await;
+            let _ = self.delete(&id_object).await;
         }
         written
     }
@@ -465,15 +469,15 @@ impl Objects {
             removing.await.map_err(Error::local)?.map_err(Error::Local)?;
         }
         let Some(parts) = &self.parts else { return Ok(()) };
-        for note in self.list(UPLOADS).await?.into_iter().filter(|note| note.written < before) {
-            let id = match self.get(&note.name).await {
+        for id_object in self.list(UPLOADS).await?.into_iter().filter(|object| object.written < before) {
+            let id = match self.get(&id_object.name).await {
                 Ok(id) => String::from_utf8_lossy(&id).into_owned(),
                 Err(error) if error.is_missing() => continue,
                 Err(error) => return Err(error),
             };
-            let name = note.name.rsplit('/').next().unwrap_or_default().replace('_', "/");
+            let name = id_object.name.rsplit('/').next().unwrap_or_default().replace('_', "/");
             if abort_upload(&**parts, &self.path(&name), &id).await {
-                let _ = self.delete(&note.name).await;
+                let _ = self.delete(&id_object.name).await;
             }
         }
         Ok(())
@@ -667,7 +671,8 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
             Err(error) => drop(refused.get_or_insert(error)),
         }
     }
-    // The library lists all paths of a refused request, up to a thousand.
+    // The library's error lists all paths of a refused request, up to a thousand. Only the first path is
+    // kept.
     if let Some(StoreError::PermissionDenied { path, .. } | StoreError::Unauthenticated { path, .. }) =
         &mut refused
     {
@@ -676,7 +681,8 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
     (removed, refused)
 }
 
-/// Removes files below `dir`, with the result of [`delete_paths`]. The library's own deletion is not paced.
+/// Removes files below `dir`, and returns the same as [`delete_paths`]. The library's own deletion is not
+/// used at first, because it is not paced.
 async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
     let deleting = on_disk_thread(move || {
         let files = LocalFileSystem::new();
@@ -690,7 +696,7 @@ async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option
         Ok(paths) => paths,
         Err(error) => return (BTreeSet::new(), Some(error.into())),
     };
-    // The library reports why these cannot be removed.
+    // The files that could not be removed are passed to the library, whose error gives the reason.
     let (removed, refused) = delete_paths(&LocalFileSystem::new(), left).await;
     (removed.into_iter().chain(gone).collect(), refused)
 }
@@ -791,7 +797,8 @@ struct Content<'a> {
 }
 
 impl Content<'_> {
-    /// The next `length` bytes, fewer at the end, and none after it. Some servers require equal parts.
+    /// The next `length` bytes, fewer at the end, and none after it. Pieces are regrouped in this way because
+    /// some servers require parts of equal size.
     async fn next_part(&mut self, length: usize) -> Result<Option<Bytes>, Error> {
         let mut part = BytesMut::with_capacity(length);
         while part.len() < length {

@@ -57,8 +57,8 @@ impl<'a> Written<'a> {
         Some(Written { revision: *revision, events, time, entry, is_requested: applied.id != 0 })
     }
 
-    /// The revision's metadata that the store does not keep: its time, its user, and the lease whose
-    /// revocation or expiry has caused it.
+    /// The revision's metadata that the store does not keep: its time, its user, and the lease, if any, whose
+    /// revocation or expiry has caused the revision.
     pub fn circumstances(&self) -> LogEntry {
         let request = request(self.entry);
         let user = request.header.map(|header| header.username).filter(|user| !user.is_empty());
@@ -73,7 +73,8 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Whether an entry may be a compaction. Puts, deletions and transactions are not.
+/// Whether an entry may be a compaction. This errs on the safe side: it is true for all entries except puts,
+/// deletions and transactions.
 pub(crate) fn may_compact(entry: &Entry) -> bool {
     let writes =
         |one: InternalRaftRequest| one.put.is_some() || one.delete_range.is_some() || one.txn.is_some();

@@ -6,8 +6,8 @@ use crate::manifest::digest;
 use crate::planted::{Fault, is_planted};
 
 /// Identifies a state by its revisions, keys, leases, users and alarms. The digest does not depend on the
-/// file or the route that the state came from. Members that different releases have restored compare their
-/// digests, so the computation must never change.
+/// file or the route that the state came from. Members compare their digests, and may have been restored by
+/// different releases of Cairn, so the computation must never change.
 ///
 /// # Errors
 /// The store cannot be read.
@@ -29,9 +29,9 @@ pub fn state_digest(state: &Shared) -> Result<String, mvcc::ReadError> {
 /// The default amount by which a restore of `revision` raises the revision. `highest` is the highest revision
 /// in any backup.
 ///
-/// The amount is a multiple of a billion, and the result exceeds `highest` by at least half a billion, which
-/// allows for writes that reached no backup. The rounding makes restores on several machines agree even if
-/// `highest` grows a little in between.
+/// The amount is a multiple of a billion, and the raised revision exceeds `highest` by at least half a
+/// billion, which allows for writes that reached no backup. The rounding makes restores on several machines
+/// agree even if `highest` grows a little in between.
 pub fn default_bump(revision: i64, highest: i64) -> u64 {
     const STEP: u64 = 1_000_000_000;
     // How far the restored revision is below the highest one.

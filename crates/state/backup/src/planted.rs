@@ -10,7 +10,8 @@ pub(crate) enum Fault {
     PrunesPendingObjects,
     /// Members that were restored from different states accept each other.
     IgnoresRestoredState,
-    /// After a key change, increments continue the old full backup and are reported as restorable.
+    /// After the encryption key has changed, increments continue the full backup with the old key, and are
+    /// reported as restorable.
     KeepsChainAfterKeyChange,
     /// Of two timelines that are written at the same time, a restore selects the one that began last.
     LastLifeWins,
@@ -23,7 +24,8 @@ pub(crate) enum Fault {
     FallsBackInGap,
     /// A time selects the last increment with an earlier time, even if a clock that was behind has dated it.
     TrustsWrongClock,
-    /// A revision selects the first state that has it, or any in a full backup.
+    /// A restore to a revision stops at the first state with that revision, or at a full backup with it,
+    /// instead of the last such state.
     StopsAtFirstState,
     /// `verify --all` reads only the newest backups.
     VerifiesOnlyNewest,
@@ -31,7 +33,7 @@ pub(crate) enum Fault {
     GetsValuesAsText,
     /// An unattended restore begins an empty cluster wherever it sees no backups.
     TrustsEmptyFolder,
-    /// An unattended restore treats a running cluster as lost if that writes no backups.
+    /// An unattended restore treats a cluster that runs but writes no backups as lost.
     TrustsSilentWriter,
     /// An unattended restore recreates a cluster that it has seen on other machines as soon as that cluster
     /// stops.
@@ -49,11 +51,12 @@ pub(crate) enum Fault {
     /// A restore selects the latest timeline, although that timeline began without the data of an earlier
     /// one.
     RestoresEmptyStart,
-    /// A location without the cluster's marker counts as emptied.
+    /// A location without the location marker counts as emptied, although it may only be away.
     MissingMeansEmptied,
-    /// Only the beginning of a round checks the marker, and no single access does.
+    /// The location marker is checked only at the beginning of a round, and not at each access.
     WritesUnguarded,
-    /// A poll checks only the leader's newest marker, and not its objects.
+    /// The leader's periodic check of the folder looks only for its newest marker, and not for the objects
+    /// that it has written.
     PollsOnlyMarker,
     /// A new leader forgets the gaps that the previous leader has recorded.
     ForgetsGaps,

@@ -22,10 +22,11 @@ pub struct Unrestored {
 
 /// Returns older backups whose data the timeline `own` of `cluster` lacks.
 ///
-/// These are the first timeline that the manifests of `own` record as unrestored. If they record none, and no
-/// operator chose the empty start ([`is_unchosen`](crate::DataOrigin::is_unchosen)), they are the last
-/// timeline that ended before `own` began, provided that it ended at a higher revision. A timeline that
-/// continues another one after a gap never begins at a lower revision.
+/// If the manifests of `own` record timelines as unrestored, the result describes the first of them.
+/// Otherwise, and only if no operator chose the empty start
+/// ([`is_unchosen`](crate::DataOrigin::is_unchosen)), it describes the last timeline that ended before `own`
+/// began, at a higher revision than the first of `own`. That drop of the revision shows an empty start, since
+/// a timeline that merely continues another one after a gap never begins at a lower revision.
 ///
 /// # Errors
 /// The bucket failed.
@@ -48,9 +49,10 @@ pub async fn unrestored(
         return Ok(None);
     }
     let (begin, _) = own_timeline.extent();
-    // `begin` is the true beginning of `own` only while its first backup exists. Afterwards, an unrelated
-    // cluster that has stopped in the meantime would look like a predecessor. The oldest manifest is the
-    // first one if its uptime is no longer than the time that it covers, plus one round (`HEARTBEAT`).
+    // `begin` is the true beginning of `own` only until its first backup is pruned. With a later `begin`, an
+    // unrelated cluster that ran beside this one and has stopped since would look like a predecessor. Nothing
+    // was pruned if the oldest remaining manifest covers the cluster's whole uptime, with a tolerance of
+    // `HEARTBEAT`, the seconds between two manifests.
     let knows_beginning = own_timeline.manifests().next().is_some_and(|first| {
         first.uptime.is_some_and(|uptime| uptime <= first.end().time - begin.time + HEARTBEAT)
     });
@@ -66,8 +68,9 @@ pub async fn unrestored(
             || timelines.iter().any(|one| one.last().time > begin.time)
             || await_sign(&archive, catalog, drop).await?.is_some()
         {
-            // The other cluster may have run at the same time as this one, or its leader has just responded
-            // with a sign of life. So it only shares the URL.
+            // The other cluster is no predecessor, and only shares the URL. Either it may have run at the
+            // same time as this cluster, or it still runs: its leader has responded to the request of
+            // `await_sign` for a sign of life.
             continue;
         }
         let ahead = timelines.into_iter().filter(|one| one.last().revision > begin.revision);

@@ -1,9 +1,10 @@
 //! Keeps an empty start or a restore from dropping a timeline's data unless an operator requests it.
 //!
-//! A timeline with keys is *protected* until an operator retires it, or chooses another state with keys.
-//! Members that would create its cluster again without data wait instead. They may not see the backups, as on
-//! a share that is not mounted. In that case their new timeline later records which timelines it has left
-//! out, and a restore needs `--timeline`.
+//! A timeline with keys is *protected* until an operator retires it, or chooses to continue from another
+//! state that has keys. An *empty start* creates the timeline's cluster again without data. Members that find
+//! a protected timeline wait instead of starting empty. If they cannot see the backups, as on a share that is
+//! not mounted, they do start empty. Their new timeline later records the protected timelines as *left out*
+//! (`unrestored`), and a restore then needs `--timeline`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,8 +50,9 @@ impl Timeline {
 impl Catalog {
     /// The protected ones among `timelines`, which are all timelines of this catalog.
     pub(crate) fn protected_timelines<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
-        // Besides the latest timelines, these are protected: those that an unreplaced timeline has left out,
-        // and the newest one with keys.
+        // A timeline with keys that is not retired is protected in three cases: it is latest, it was left out
+        // by a timeline that no later one has replaced (`heads`), or it is the newest timeline with keys.
+        // `ids` collects the last two cases.
         let heads = timelines.iter().filter(|one| !self.is_followed(&one.end));
         let mut ids =
             BTreeSet::<Id>::from_iter(heads.flat_map(|one| one.left_out(timelines)).map(|one| one.id));
@@ -60,7 +62,8 @@ impl Catalog {
         timelines.iter().filter(is_protected).collect()
     }
 
-    /// Whether the folder has timelines, but an operator has retired all that could matter.
+    /// Whether an operator has given up these backups: the folder has timelines, but none is latest or
+    /// protected, and no broken manifest could be the newest one.
     pub(crate) fn is_given_up(&self) -> bool {
         let timelines = self.timelines();
         !timelines.is_empty()
@@ -70,8 +73,8 @@ impl Catalog {
     }
 }
 
-/// Fails if a plain request for the newest state selects `chosen`, and that timeline has left out the data of
-/// an earlier one.
+/// Fails if `chosen`, the timeline that the request `wanted` selects, has left out the data of an earlier
+/// timeline, unless the request names a timeline or a point to restore.
 pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wanted) -> Result<(), Error> {
     let left_out = chosen.left_out(timelines);
     // All kinds of recovery share the rule in `recovery::decide`: data that survive elsewhere, here in the

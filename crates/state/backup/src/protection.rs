@@ -7,7 +7,7 @@
 //!
 //! | missing | the member |
 //! |---|---|
-//! | `--backup-retention` | keeps all that the record, the flag of any member, or the newest backups keep |
+//! | `--backup-retention` | uses the union of the retentions in the record, the members' flags and the newest backups |
 //! | `--backup-key-file` | writes no data if the record or the newest backups are encrypted, or another member has a key |
 //!
 //! `--backup-key-file=none` ends the encryption only once all members have started with it, so one machine
@@ -72,9 +72,10 @@ impl Protection {
         timelines.map(of).reduce(Protection::union)
     }
 
-    /// The protection of the cluster from which this one was restored, if the same URL has its backups under
-    /// another cluster ID. A snapshot file does not name its source cluster. So a cluster that was restored
-    /// from a file needs a key if any cluster at the URL is encrypted.
+    /// The protection of the source cluster, from which this cluster was restored, if the source's backups
+    /// are at the same URL under another cluster ID. `beginning.parent` names the restored timeline. A
+    /// snapshot file names none, so a cluster that was restored from a file needs a key if any cluster at the
+    /// URL is encrypted.
     pub(crate) async fn of_source_cluster(
         archive: &Archive,
         beginning: DataOrigin,
@@ -84,8 +85,8 @@ impl Protection {
         }
         for other in archive.neighbours().await {
             let names = Catalog::of_names(&other).await?.names;
-            // Whether this cluster has the timeline that was restored. A branch of a forked timeline is
-            // identified by its writer.
+            // Whether the cluster `other` has the timeline that was restored. If that timeline is a branch of
+            // a forked one, its ID is the ID of its writer, so both IDs in a manifest's name are compared.
             let is_there = |parent: Parent| {
                 names.iter().any(|name| [name.timeline, name.writer].contains(&parent.timeline))
             };

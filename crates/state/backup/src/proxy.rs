@@ -30,8 +30,8 @@ impl Proxy {
         }
         let (user, address) =
             rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
-        // `Uri` accepts an invalid port, and then returns none. So without a port, the authority must be only
-        // the host.
+        // `Uri` parses a URL with an invalid port, but `port()` then returns `None`. So if `port()` is
+        // `None`, the authority must consist of the host alone.
         let has_valid_port =
             |uri: &Uri| uri.port().is_some() || uri.authority().map(|all| all.as_str()) == uri.host();
         let uri = format!("http://{address}").parse().ok().filter(has_valid_port);
@@ -58,7 +58,8 @@ pub(crate) struct Proxies {
 }
 
 impl Proxies {
-    /// The proxy for a URL. This machine and its metadata service cannot be reached through a proxy.
+    /// The proxy for a URL, or `None` for a direct connection. This machine and the cloud's metadata service
+    /// are always contacted directly, since a proxy cannot reach them.
     pub(crate) fn of(&self, to: &Uri) -> Result<Option<Proxy>, String> {
         let (proxy, port) =
             if to.scheme_str() == Some("https") { (&self.https, 443) } else { (&self.http, 80) };

@@ -2,15 +2,15 @@
 //! time:
 //!
 //! - The newest backup of a timeline is never pruned, so the manifest that a writer appends to is safe.
-//! - A backup is deleted only after the next retained full backup was verified. If that one is damaged, its
-//!   states can be restored only from the older backup.
+//! - A backup is deleted only after the next retained full backup was verified, since the states of a damaged
+//!   full backup can be restored only from the backup before it.
 //! - A backup's age is the cluster's uptime since the backup, so a clock that jumps ahead expires nothing.
 //! - A timeline that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are
 //!   deleted.
-//! - A tail is deleted once it continues no timeline, and no manifest is broken.
-//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a
-//!   day, and since the bucket's clock may be wrong too, only if all writers have a later full backup.
+//! - A tail is deleted only if it continues no timeline, and only while no manifest is broken.
+//! - An object that no manifest has listed so far may be waiting for its manifest. It is deleted only after a
+//!   day. Since the bucket's clock may be wrong, all writers must also have a later full backup.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
 /// The seconds for which objects without a manifest, unfinished uploads, tombstones and replaced timelines
-/// are not deleted.
+/// are not deleted. A *tombstone* records that a manifest was deleted on purpose: see [`delete_manifests`].
 pub(crate) const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
@@ -47,7 +47,8 @@ pub struct Removed {
 }
 
 impl Removed {
-    /// Deletes further objects. Returns false if the bucket has kept any of them.
+    /// Deletes the objects in `wanted`, and adds the outcome to this result. Returns false if the bucket has
+    /// refused to delete any of them.
     async fn delete(&mut self, archive: &Archive, wanted: Vec<String>) -> bool {
         if wanted.is_empty() {
             return true;
@@ -94,7 +95,8 @@ impl Surplus {
     }
 
     /// Applies a retention like [`Surplus::of`], for a leader, which has most manifests in `cache`. No
-    /// increment is listed, so `lost` may include ranges that are already lost.
+    /// listing of the bucket's increments is made, so missing increments go unnoticed, and `lost` may include
+    /// ranges that are already lost.
     pub(crate) async fn of_leader(
         archive: &Archive,
         writer: Id,
@@ -253,6 +255,7 @@ impl Surplus {
         let released: Vec<&CatalogEntry> =
             catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())).collect();
         let mut unneeded: BTreeSet<&str> = objects_of(released.iter().copied()).collect();
+        // `now` is the catalog of the folder after the deletion of the manifests.
         let mut now = Catalog::of_manifests(archive, &mut cache).await?;
         if sweeps {
             now.list_objects(archive, 0).await?;
@@ -285,9 +288,11 @@ impl Surplus {
         delete_tails(archive, &now, &mut removed).await?;
         // A failure is ignored, since the next run retries.
         let _ = archive.objects.end_stale_uploads(now.bucket_time() - GRACE).await;
-        // A tombstone expires after the grace period if its marker is absent, and a request note after the
-        // grace period. A note of damage expires once no manifest lists its object. The note that a timeline
-        // has begun expires once a backup has reached its revision, and the manifest before it is gone.
+        // Four kinds of files in `published` expire. A tombstone (`DELETED`) expires after the grace period,
+        // if its manifest's marker is absent. A note of damage (`DAMAGED`) expires once no manifest lists the
+        // damaged object. A note that asks the leader to read the folder again (`RECHECK`) expires after the
+        // grace period. The note that a timeline has begun expires once a backup has reached the note's
+        // revision, and the last manifest of the replaced timeline is gone.
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
             None if file.ends_with(DAMAGED) => {
@@ -419,7 +424,7 @@ pub(crate) fn uptime_after(earlier: &Timeline, timelines: &[Timeline], own: &Tim
 }
 
 /// The full backups of a timeline that the cluster's retention no longer keeps, whatever has happened to
-/// their objects. None has expired if no retention is recorded.
+/// their objects. The set is empty if no retention is recorded.
 pub(crate) fn expired(timeline: &Timeline, timelines: &[Timeline]) -> BTreeSet<String> {
     let own = timelines.iter().rfind(|own| own.is_latest && !timeline.is_latest);
     let later = own.map(|own| (own, uptime_after(timeline, timelines, own)));
@@ -471,8 +476,9 @@ fn objects_of<'a>(entries: impl Iterator<Item = &'a CatalogEntry>) -> impl Itera
 
 /// Deletes manifests, each after its marker.
 ///
-/// A marker that is not there yet may still arrive, and would then report its manifest as lost. So such a
-/// manifest is deleted only after a tombstone was written.
+/// A marker that is not there yet may still arrive, and its deleted manifest would then be reported as lost.
+/// So a manifest without a marker is deleted only after a *tombstone* was written, a file that records that
+/// the deletion is intended.
 pub(crate) async fn delete_manifests(
     archive: &Archive,
     catalog: &Catalog,

@@ -1,5 +1,6 @@
 //! Decides when a leader deletes expired backups. The writer reports events to a [`PruneSchedule`], and
-//! queries it for the next step. The module `prune` decides what is deleted.
+//! queries it for the next step. A *run* is one attempt to delete the expired backups, and the module `prune`
+//! decides what it deletes.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(6 * 3_600);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next<'a> {
     Wait,
-    /// Retry the deletion of this one object. While the bucket refuses it, reading the whole folder again is
+    /// Retry the deletion of this one object. While the bucket refuses that deletion, a whole run would be
     /// useless.
     Probe(&'a str),
     /// Apply the retention.
@@ -32,7 +33,8 @@ pub(crate) enum Next<'a> {
 /// When one leader prunes next, and how.
 #[derive(Default)]
 pub(crate) struct PruneSchedule {
-    /// The earliest time for any deletion, by which a competing cluster would have shown itself.
+    /// The earliest time for any deletion. If another cluster writes to the same folder, it will have been
+    /// noticed by then.
     not_before: Duration,
     /// When pruning is due next. Like all times here, it counts from the start of the process.
     due: Duration,
@@ -56,7 +58,8 @@ impl PruneSchedule {
     pub(crate) fn next(&self, now: Duration) -> Next<'_> {
         match &self.undeleted {
             _ if !self.is_folder_checked || now < self.due.max(self.not_before) => Next::Wait,
-            // One locked object must not block all other deletions for ever, so a sweep runs in any case.
+            // One locked object must not block all other deletions for ever, so a due sweep runs even while
+            // that object is undeleted.
             _ if self.is_sweep_due => Next::Sweep,
             Some(name) => Next::Probe(name),
             None => Next::Prune,
@@ -87,7 +90,8 @@ impl PruneSchedule {
         }
     }
 
-    /// Records that the leader has listed all increments. Each such listing makes the next run a sweep.
+    /// Records that the leader's check of the folder has listed all increments (an *inventory*). Each
+    /// inventory makes the next run a sweep.
     pub(crate) fn inventory_taken(&mut self) {
         self.is_sweep_due = true;
     }
@@ -110,6 +114,7 @@ impl PruneSchedule {
     pub(crate) fn ended(&mut self, removed: Option<&Removed>, now: Duration) {
         self.has_failed = removed.is_none_or(|removed| removed.refused.is_some());
         self.keeps_manifests = false;
+        // `kept` is one of the objects whose deletion the bucket has refused.
         self.undeleted = removed.and_then(|removed| removed.kept.clone());
         // A sweep stays due if the folder could not be read. Such a run is retried after `LONGEST_BACKOFF`.
         self.is_sweep_due &= removed.is_none();

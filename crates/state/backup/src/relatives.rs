@@ -1,6 +1,6 @@
 //! Relates the timelines of all clusters at one URL to each other. A restore with other members changes the
 //! cluster ID, so one cluster may have backups under several IDs. The IDs that restores connect form a
-//! *family*.
+//! *family*. The family's *successor* is the restored cluster that has replaced all the others.
 //!
 //! Only the times inside manifests are used, since copying the backups changes the times of their files.
 
@@ -63,11 +63,13 @@ impl Relatives {
         Relatives { timelines: all, highest_revision, highest_term }
     }
 
-    /// The time by which the source cluster of `successor` has written again, if it is still running. Until
-    /// then, a copy that has just started cannot be distinguished from a true successor.
+    /// The time by which the source cluster of `successor` must have written to its backups again, if that
+    /// source cluster is still running. Until then, it is unknown whether `successor` has replaced the source
+    /// cluster or runs beside it.
     pub(crate) fn settled_at(&self, successor: u64) -> i64 {
-        // An idle source cluster writes again when the copy begins its backups, and in any case
-        // `IDLE_HEARTBEAT` seconds after its last state. Its round needs up to `HEARTBEAT` seconds more.
+        // An idle source cluster starts a round when the copy begins its backups, and at the latest
+        // `IDLE_HEARTBEAT` seconds after its own last state. That round publishes a manifest within
+        // `HEARTBEAT` seconds.
         let began = self.related(successor).map(|one| one.begin.time).max().unwrap_or(0);
         let earlier = self.related(successor).filter(|one| one.cluster != successor);
         earlier
@@ -135,15 +137,17 @@ impl Relatives {
         self.related(cluster).filter(has).map(|one| one.cluster).collect()
     }
 
-    /// The ID that has the wanted state, or else the successor. None if the operator must choose.
+    /// The cluster ID to read for the `wanted` state: the ID in the family that has this state, or the
+    /// successor if none has it. `None` if the family has no successor or several IDs have the state, so that
+    /// the operator must choose.
     pub(crate) fn follow(&self, cluster: u64, wanted: Wanted) -> Option<u64> {
         let successor = self.successor(cluster)?;
         let having = self.having(cluster, wanted);
         if having.is_empty() { Some(successor) } else { only(having) }
     }
 
-    /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect
-    /// with `cluster`.
+    /// The timeline with data that ends last in the family of `cluster`. The timeline `found` is left out,
+    /// and so is any timeline that may be a copy.
     pub(crate) fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
         let family = self.family(cluster);
         // An empty store has revision 1, so a timeline with data ends at a higher one.

@@ -1,7 +1,7 @@
 //! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use.
 //! The lease clock does not advance meanwhile, so no lease expires. Compacted versions are removed after
-//! every flush, so the state is never much larger than the member's was. Outside of a member, another thread
-//! flushes and compacts, and the store is synced only at the end.
+//! every flush, so the state is never much larger than the member's was. Except in a drill, which runs inside
+//! a member, another thread flushes and compacts, and the store is synced only at the end.
 //!
 //! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has
 //! matched.
@@ -59,8 +59,8 @@ pub struct Rebuilt {
     pub rows: Option<IndexedRows>,
 }
 
-/// Writes the wanted state to `file` as a store, which [`Backend::adopt`] gives to a new member. `scratch` is
-/// a directory on the same file system. The file appears only when it is complete.
+/// Writes the state that `wanted` selects to `file` as a store, which [`Backend::adopt`] gives to a new
+/// member. `scratch` is a directory on the same file system. The file appears only when it is complete.
 ///
 /// # Errors
 /// The same as for [`save`].
@@ -115,8 +115,8 @@ pub async fn save(
     Ok(found)
 }
 
-/// Tries routes until one has no damage. Each attempt gets an empty directory, and that of the last one is
-/// returned.
+/// Tries routes until one has no damage. Each attempt gets an empty directory of its own. The directory of
+/// the successful attempt is returned.
 async fn by_any_route(
     archive: &Archive,
     wanted: Wanted,
@@ -193,6 +193,7 @@ async fn read(
     progress: Progress<'_>,
     mut visit: impl FnMut(&[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
+    // Counts the processed bytes, and checks the budget at intervals.
     let mut steps = budget.steps();
     let is_compressed = full.stored.as_ref().is_some_and(|stored| stored.size < full.size);
     let step = if is_compressed { DECOMPRESSING } else { "reading" };
@@ -295,7 +296,7 @@ impl<'a> LoadedFull<'a> {
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
-        // Outside of a member, the store is not synced after each flush.
+        // Except in a drill, the store becomes a scratch file, which is not synced after each flush.
         if let Budget::Unlimited | Budget::Search = budget {
             backend.file().make_scratch();
         }
@@ -316,10 +317,10 @@ pub(crate) struct Replay<'a> {
     budget: Budget<'a>,
     /// Checks the free disk space, if the store is a file.
     space: Option<SpaceGuard>,
-    /// What has changed within the wanted revision.
+    /// The changes by entries that followed the requested revision without raising it.
     changes: Changes,
-    /// The last state with the requested revision, and its rows. Set once the machine has applied the entry
-    /// that raises the revision.
+    /// Set once the machine has passed the requested revision, by applying the entry that raises it. Holds
+    /// the last state before that entry, and the rows of that state.
     passed: Option<(Moment, IndexedRows)>,
 }
 
@@ -465,8 +466,8 @@ impl<'a> Replay<'a> {
     /// Applies an entry on the way to `target`.
     fn advance(&mut self, entry: &Entry, part: &Part, target: Target) -> Result<Applied, Error> {
         let state = self.applied();
-        // At the requested revision, any entry may be the one too many. So seal the state before it, and keep
-        // its rows.
+        // Once the state has the requested revision, any further entry may raise the revision, and must then
+        // not be flushed. So the state before each entry is sealed, and its rows are remembered.
         let applied = if target == Target::Revision(state.revision) {
             self.seal()?;
             let rows = self.rows();
@@ -492,6 +493,7 @@ impl<'a> Replay<'a> {
         if self.backend.buffered_bytes() < self.budget.options().flush_bytes * (1 + usize::from(is_writing)) {
             return Ok(());
         }
+        // A drill shares its member's resources, and flushes on this thread.
         if let Budget::Shared(_) = self.budget {
             return self.seal().and_then(|()| self.flush());
         }

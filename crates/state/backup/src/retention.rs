@@ -18,7 +18,7 @@ const DAY: i64 = 86_400;
 pub struct Retention {
     /// How many of the newest full backups are kept.
     pub newest: usize,
-    /// The seconds of uptime within which every point in time is kept.
+    /// The rule `all=`: every point in time is kept until it is this many seconds of uptime old.
     pub all: i64,
     /// For how many days the last full backup of each day is kept.
     #[serde(rename = "daily")]
@@ -84,7 +84,8 @@ pub(crate) struct Dated {
     /// Whether `age` comes from the manifest's uptime counter. Otherwise it is an estimate, which lacks the
     /// periods whose backups were pruned.
     pub(crate) is_counted: bool,
-    /// See [`crate::Full::is_extra`].
+    /// Whether this is an *extra* backup, which was written outside the schedule of the *regular* ones: see
+    /// [`crate::Full::is_extra`].
     pub(crate) is_extra: bool,
 }
 
@@ -99,7 +100,7 @@ impl Retention {
         }
     }
 
-    /// The positions in `backups`, which has the oldest first, of those that are not kept.
+    /// Returns the positions of the backups that are not kept. `backups` is sorted with the oldest first.
     ///
     /// A regular backup and the extra ones after it count as one backup. So each rule keeps the same points
     /// in time as if there were no extra backups.
@@ -118,8 +119,8 @@ impl Retention {
     /// weeks, but no uptime. So a daily or weekly backup expires only if its age has passed the limit too.
     fn expired(&self, backups: &[Dated]) -> Vec<usize> {
         let times: Vec<i64> = backups.iter().map(|backup| backup.time).collect();
-        // Whether a backup is the last of its day or week, whose seconds are `length`. That backup is the one
-        // to keep.
+        // Whether the backup at position `at` is the last one of its day or week, and so the one to keep.
+        // `length` is the length of a day or a week in seconds.
         let is_last = |at: usize, length: i64| {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
             of(at) != of(at + 1)
@@ -130,6 +131,8 @@ impl Retention {
         // Whether a rule that keeps `count` daily or weekly backups keeps the backup at position `at`.
         let is_kept_by_calendar = |at: usize, count: usize, length: i64| {
             let Dated { age, is_counted, .. } = backups[at];
+            // A backup that is younger than `count - 1` days or weeks of uptime stays, whatever the calendar
+            // says.
             let is_young = is_counted && ((age / length) as usize) < count.saturating_sub(1);
             is_last(at, length) && (is_young || newer(at, length) < count)
         };

@@ -27,10 +27,12 @@ pub struct SavedLog {
 }
 
 impl SavedLog {
-    /// Waits until the bucket responds to any request. A listing returns only after its last page, so this
-    /// reads a small object instead, which need not exist.
+    /// Sends one request to the bucket, and waits for its outcome, whatever that is. The request reads a
+    /// small object, which need not exist. A listing would be slower, because it returns only after its last
+    /// page.
     pub async fn await_response(archive: &Archive) {
-        // The object by which a member with the ID 0 would register. No member has that ID.
+        // Each member registers in the bucket with a small object that is named after its ID. No member has
+        // the ID 0, so this object does not exist.
         let _ = archive.objects.get(&members::name(0)).await;
     }
 
@@ -39,7 +41,8 @@ impl SavedLog {
     /// # Errors
     /// The bucket failed, or the directory is not the one that the cluster's `record` describes.
     pub async fn all(archive: &Archive, record: &Record) -> Result<Vec<SavedLog>, Error> {
-        // An unmounted share would be read as an empty one.
+        // An unmounted share would look like an empty directory, so the location is checked before and after
+        // the listing.
         let require_location = async || match location::inspect(archive, record).await? {
             (LocationStatus::Away(evidence), _) => {
                 Err(Error::Away(format!("this cluster's backups are not there: {evidence}")))

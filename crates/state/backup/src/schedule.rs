@@ -52,8 +52,8 @@ impl Schedule {
     /// Whether a backup is due at `now` if the last one was made at `last`. Times are seconds since 1970.
     pub fn is_due(&self, last: i64, now: i64) -> bool {
         if last > now + 60 {
-            // The last run is dated in the future, so the clock was wrong. Waiting for that time could stop
-            // the backups for long.
+            // The last run is dated in the future, so the clock was wrong. Waiting until that date could
+            // suspend the backups for a long time.
             return true;
         }
         match self {

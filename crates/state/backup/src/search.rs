@@ -19,12 +19,16 @@ use crate::times;
 /// The most damaged or missing objects that a search avoids before it fails.
 const MAX_AVOIDED: usize = 20;
 
-/// The shortest wait for the manifest of a new increment, and the increment's age at which the wait ends,
-/// both in seconds. The shortest wait applies because the bucket's clock may differ from the reader's.
-const MANIFEST_WAIT: (i64, i64) = (3, 30);
+/// A search waits for the manifest of an increment that no manifest lists yet. The wait ends when the
+/// increment is this many seconds old, or the search has waited this long.
+const MAX_MANIFEST_WAIT: i64 = 30;
 
-/// The seconds within which a running leader publishes its next manifest, if it has new entries or a request
-/// note.
+/// The seconds for which a search waits for such a manifest even if the increment looks old, because the
+/// bucket's clock may differ from the reader's.
+const MIN_MANIFEST_WAIT: i64 = 3;
+
+/// The seconds within which a running leader publishes its next manifest, if it has new entries, or a note
+/// from another process requests a manifest.
 pub(crate) const HEARTBEAT: i64 = 25;
 
 /// The point up to which backups are restored.
@@ -34,7 +38,8 @@ pub enum Until {
     Newest,
     /// The last state with this revision that the backups reach.
     Revision(i64),
-    /// One of the states with a revision.
+    /// One of the states that share a revision, selected by its index. Entries that change no key, such as
+    /// lease grants, leave the revision as it is.
     Within {
         /// The revision.
         revision: i64,
@@ -216,8 +221,9 @@ impl<'a> Search<'a> {
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
             match self.within(&catalog, &timelines, timeline, &defects).await {
                 Ok(found) => {
-                    // Wait for the manifest of an unlisted increment, but only for the first one seen. Later
-                    // increments are newer than the request.
+                    // An *unlisted* increment continues the timeline, but no manifest lists it yet. The
+                    // search waits until it can reach the last index of the first such increment that it has
+                    // seen (`awaited`). Later increments are newer than the request.
                     let unlisted = catalog.unlisted(timeline).filter(|_| self.wanted.until == Until::Newest);
                     let Some((name, _)) =
                         unlisted.filter(|(_, last)| found.moment.index < *awaited.get_or_insert(*last))
@@ -226,7 +232,7 @@ impl<'a> Search<'a> {
                     };
                     let age = unix_time() - catalog.objects.get(name).map_or(0, |object| object.written);
                     let seconds = waited.as_secs() as i64;
-                    if seconds >= MANIFEST_WAIT.0 && seconds.max(age) >= MANIFEST_WAIT.1 {
+                    if seconds >= MIN_MANIFEST_WAIT && seconds.max(age) >= MAX_MANIFEST_WAIT {
                         let why = format!(
                             "incremental backup {name} has writes after revision {}, but cannot be used, \
                              because its manifest is lost or was never written",
@@ -335,8 +341,8 @@ impl<'a> Search<'a> {
     async fn nearest_sample(&self, route: &Route) -> Result<Moment, Error> {
         let Some((last, earlier)) = route.log.split_last() else { return Ok(route.full.moment()) };
         let before = earlier.last().map_or(route.full.moment(), Part::end);
-        let noted = self.archive.read_increment(last).await?.moments;
-        let states = || [before].into_iter().chain(noted.iter().copied()).chain([last.end()]);
+        let samples = self.archive.read_increment(last).await?.moments;
+        let states = || [before].into_iter().chain(samples.iter().copied()).chain([last.end()]);
         // Prefer the last sample that has the target's index or revision, and otherwise the first sample
         // after the target.
         let own = states()

@@ -13,12 +13,12 @@
 //!   name has FULL = e.last   full 100           e f      a segment, which the next round replaces
 //! ```
 //!
-//! A leader publishes a *whole* manifest, which omits nothing, after it has read all manifests, before the
-//! next full backup, and when it stops. The whole manifest replaces the segments, so only the newest backup
-//! has any.
+//! A leader publishes a *whole* manifest, which omits nothing, on three occasions: after it has read all
+//! manifests, before the next full backup, and when it stops. The whole manifest replaces the segments, so
+//! only the newest backup has any.
 //!
-//! The name of a sealed manifest never has the index of the full backup, because a leader of release 0.4 or
-//! earlier may delete the manifest with that name.
+//! The first sealed manifest has `FULL` = 101 and not 100, the index of the full backup, because a leader of
+//! release 0.4 or earlier may delete a manifest whose name has that index.
 
 use std::sync::Arc;
 
@@ -48,8 +48,9 @@ pub(crate) enum Base {
     Open { full: u64 },
     /// The list begins at the full backup with the index `full`, and the manifest is sealed.
     Sealed { full: u64 },
-    /// The list begins at the increment that ends with the index `shared_last`, which is at least two after
-    /// the full backup's.
+    /// The list begins with the increment that it shares with the sealed manifest before it. `shared_last` is
+    /// the last index of that increment. It is at least `full + 2`, so its encoding differs from those of the
+    /// other two cases.
     Segment { shared_last: u64 },
 }
 
@@ -97,7 +98,7 @@ impl Manifest {
     }
 
     /// Returns a copy without the first `omitted` increments. `self` is unchanged afterwards, and is mutable
-    /// only to avoid cloning them.
+    /// only to avoid cloning the omitted increments.
     pub(crate) fn segment(&mut self, omitted: usize) -> Manifest {
         let log = std::mem::take(&mut self.log);
         let segment = Manifest { log: log[omitted..].to_vec(), ..self.clone() };

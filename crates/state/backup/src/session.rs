@@ -46,23 +46,29 @@ pub(crate) struct Session {
     pub(crate) writer: Id,
     /// The writer of the newest manifest of this cluster: an earlier leader, until this one has published.
     pub(crate) last_writer: Option<Id>,
-    /// The time before which nothing is pruned. If this cluster is a copy, its source cluster has written
-    /// again by then, which reveals the conflict.
+    /// The time before which nothing is pruned. If this cluster is a copy and its source cluster still runs,
+    /// the source cluster has written again by then, which reveals that two timelines compete.
     pub(crate) settled_at: Duration,
-    /// The protection of the newest backups, which this session continues or replaces, if there are any.
+    /// The encryption and the retention that were found in the newest backups, which this session continues
+    /// or replaces. `None` if there are no backups.
     pub(crate) found: Option<Protection>,
     /// Why the last restore drill of an earlier leader has failed, if it has.
     pub(crate) drill_error: Option<String>,
     /// The retention that this writer applies, and records in its manifests.
     pub(crate) retention: Option<Retention>,
-    /// This field and `parent`, `unrestored`, `after` and `displaced_at` are copied to the [`Manifest`]
-    /// fields of the same names.
+    /// The ordinal number of the timeline, which grows with each new one. This field and `parent`,
+    /// `unrestored`, `after` and `displaced_at` are copied to the [`Manifest`] fields of the same names.
     history: u32,
+    /// Where this timeline has branched from another one.
     parent: Option<Parent>,
+    /// The earlier timelines whose data this timeline lacks, although no operator chose to drop it.
     unrestored: BTreeSet<Id>,
+    /// The manifests that precede this writer's: those of each of these writers, up to that sequence number.
     after: BTreeMap<Id, u64>,
     /// The sequence number of this writer's last manifest.
     sequence: u64,
+    /// Set if this writer has replaced a writer that may still run in a source cluster. If that writer runs,
+    /// it publishes again shortly after this time.
     displaced_at: Option<i64>,
     /// See [`Manifest::uptime`]. It was last updated at `counted_at`.
     uptime: Duration,
@@ -92,7 +98,8 @@ pub(crate) struct Session {
     predecessor: Option<Id>,
     /// The writers that are known to belong to other clusters.
     competitors: BTreeSet<Id>,
-    /// The number of request notes to which this writer has responded with a note: see `liveness`.
+    /// Other processes write request notes to learn whether this writer runs (see `liveness`). This is the
+    /// number of such notes when the writer last responded.
     responded: Option<usize>,
     /// Whether the member is stopping.
     pub(crate) is_closed: bool,
@@ -130,6 +137,7 @@ impl Session {
             let is_succeeded = is_continued && timeline.newest().member != format!("{:x}", source.id());
             timeline.is_latest && !timeline.newest().closed && !timeline.end.name.is_legacy && !is_succeeded
         };
+        // The timeline that this cluster's previous writer has written, as far as that is known.
         let before = own.or(may_be_own);
         // Unless the previous writer has recorded its stop, it may still run, and then writes within
         // `HEARTBEAT` seconds.
@@ -185,20 +193,22 @@ impl Session {
             if !is_planted(Fault::ForgetsGaps) {
                 session.gaps.clone_from(&manifest.gaps);
             }
-            // The other latest timelines are competitors, since an earlier leader has not recognized them as
-            // late manifests of this cluster.
+            // The other latest timelines belong to other clusters. If their manifests were only late ones of
+            // this cluster, an earlier leader would have recognized and replaced them.
             let others = timelines.iter().filter(|other| other.is_latest && other.id != own.id);
             session.competitors = others.map(|other| other.end.name.writer).collect();
             return Ok(session);
         }
         // Begin a new timeline, which comes after all existing manifests.
         catalog.names.iter().for_each(|name| session.follow_name(name));
-        // After a gap, the log may pass through an earlier timeline than the one that it continues.
+        // Find the branch point, unless a gap separates this log from the timeline that it may continue
+        // (`may_be_own`). In that case the search could find a state of an even earlier timeline.
         if own.is_some() || may_be_own.is_none() {
             session.parent = ancestry::parent(source, &timelines).await?.or(session.parent);
         }
-        // Check whether the cluster has started empty by accident. In a log that began empty, the revision is
-        // at most the index. A higher revision comes from a forced start.
+        // Check whether the cluster has started empty by accident: `is_unchosen` means that no operator has
+        // chosen its initial state. In a log that began empty, the revision is at most the index. A higher
+        // revision comes from a forced start.
         let own_state = source.moments().newest(0);
         if source.beginning().is_unchosen && own_state.revision.unsigned_abs() <= own_state.index {
             session.unrestored.extend(ancestry::unrestored(source, catalog, &timelines).await?);
@@ -213,8 +223,8 @@ impl Session {
         if timelines.is_empty() && location.is_some_and(|location| location.follows_loss) {
             session.lost_after = Some(0);
         }
-        // Until the first full backup is complete, only these notes show that the earlier timelines lack the
-        // newest state.
+        // For each latest timeline, write a note that a new timeline has begun after it. Until the first full
+        // backup is complete, only these notes show that the earlier timelines lack the newest state.
         let latest = timelines
             .iter()
             .filter(|timeline| timeline.is_latest)
@@ -240,7 +250,8 @@ impl Session {
     fn record_gap_after(&mut self, source: &impl Source, earlier: &Timeline) {
         self.predecessor = Some(earlier.end.name.timeline);
         let DataOrigin { handover, parent, .. } = source.beginning();
-        // After a planned promotion, the last leader of the source saves the rest of its timeline.
+        // After a planned promotion, the last leader of the source cluster saves the rest of its timeline up
+        // to the index `handover`, so there is no gap.
         if Some(earlier.newest().end().index) <= handover {
             return;
         }
@@ -368,7 +379,7 @@ impl Session {
         self.lost_after = Some(restorable);
     }
 
-    /// Adds gaps, and drops the revisions that lie in the restorable `ranges`.
+    /// Adds the gaps in `found`, and removes from all gaps the revisions that lie in the restorable `ranges`.
     pub(crate) fn update_gaps(&mut self, found: Vec<Gap>, ranges: &[(Moment, Moment)]) {
         self.gaps = gaps::current([std::mem::take(&mut self.gaps), found].concat(), ranges);
     }
@@ -433,7 +444,8 @@ impl Session {
         (self.manifest, self.omitted) = (Some(manifest), 0);
     }
 
-    /// Writes the manifest or its last segment, if there is one.
+    /// Writes the manifest, as a segment if increments are omitted, and returns what was written. Does
+    /// nothing while there is no manifest.
     pub(crate) async fn publish(
         &mut self,
         source: &impl Source,
@@ -443,7 +455,9 @@ impl Session {
         let Some(manifest) = &mut self.manifest else { return Ok(None) };
         self.idle_until = Duration::ZERO;
         if self.published.is_none() {
-            // An idle source cluster writes again only once it has seen this first manifest.
+            // An idle source cluster writes again only once it has seen this first manifest. So
+            // `displaced_at` moves forward to the present, by at most `IDLE_HEARTBEAT`, after which that
+            // cluster writes anyway.
             self.displaced_at = self.displaced_at.map(|at| source.time().clamp(at, at + IDLE_HEARTBEAT));
         }
         let end = manifest.end().index;
@@ -483,9 +497,9 @@ impl Session {
         Ok(Some(segment))
     }
 
-    /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the
-    /// last update, so each manifest stays for one interval, and readers that have listed it can still read
-    /// it.
+    /// The manifests in `catalog` that a later one of this writer replaces, and those that were pruned but
+    /// still have a marker. The catalog was read before the last publication, so each manifest stays for one
+    /// interval, and readers that have listed it can still read it.
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a ManifestName> {
         // A replacement is in the same group, or in the group that a manifest of the same full backup moves
         // to once it is *sealed*, that is, long enough for segments to continue it.
@@ -542,7 +556,8 @@ pub(crate) async fn outline(
     }
     let moments = source.moments().between(after, last);
     let own = source.moments().spans(after, last);
-    // An earlier leader may have known more about the state before these entries.
+    // The manifest's spans are included too, since an earlier leader may have known more about when the state
+    // before these entries was current.
     let spans = manifest.spans.iter().filter(|span| !own.contains(span)).chain(&own).copied().collect();
     let entry = fingerprint(source, last).await?.unwrap_or_default();
     Ok(Some(Outline { before, end, term, entry, size, moments, spans }))

@@ -29,8 +29,9 @@ pub trait Source: Send + Sync {
         Vec::new()
     }
 
-    /// Whether another member is expected to register in the folder (see `members`): it can lead, it
-    /// responds, and its release registers.
+    /// Whether another member is expected to register in the folder, by which it shows that it shares the
+    /// backup location (see the module `members`). That is expected if the member can lead, responds, and
+    /// runs a release that supports registration.
     fn should_register(&self, _member: u64) -> impl Future<Output = bool> {
         async { true }
     }
@@ -104,8 +105,9 @@ pub trait Source: Send + Sync {
     /// The bytes that the log has grown by since the member started.
     fn logged(&self) -> u64;
 
-    /// The term of the entry `after`, and the following entries up to `upto`: as many as fit into `bytes`,
-    /// and at least one if it is on disk. None if the log begins later.
+    /// The term of the entry `after`, and the following entries up to `upto`, as many as fit into `bytes`.
+    /// The first of them is returned whatever its size, unless it is not on disk yet. None if the log no
+    /// longer reaches back to `after`.
     fn read_log(
         &self,
         after: Index,
@@ -113,8 +115,8 @@ pub trait Source: Send + Sync {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, Error>> + Send;
 
-    /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. This
-    /// member lacks entries that the backups still need if it is new, or has installed a snapshot. An error
+    /// Reads like [`Source::read_log`], but from the committed entries of the other connected members. A
+    /// member that is new, or has installed a snapshot, lacks entries that the backups still need. An error
     /// means that a member may have the entries, but has not responded.
     fn read_log_of_peers(
         &self,
@@ -151,8 +153,8 @@ pub trait Source: Send + Sync {
 pub struct DataOrigin {
     /// The state that the member was restored from.
     pub parent: Option<Parent>,
-    /// Whether the member was restored, even from a snapshot file, which names no parent. A promotion does
-    /// not count.
+    /// Whether the member was restored. This is also true after a restore from a snapshot file, which leaves
+    /// `parent` empty. A promotion does not count.
     pub is_restored: bool,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,
@@ -163,11 +165,13 @@ pub struct DataOrigin {
     pub is_unchosen: bool,
 }
 
-/// The most entries that a fingerprint searches backwards for a request.
+/// The most entries that [`fingerprint`] searches backwards to find one that holds a request
+/// ([`is_request`]).
 const LOOK_BACK: u64 = 256;
 
-/// Reads this member's log, or that of another member if this one begins later. It waits for entries that a
-/// quorum has committed before this member's disk has them, so it returns at least one entry.
+/// Reads the entries from `after + 1` to `upto` from this member's log, or from another member's if this
+/// member's log no longer has them. A quorum can commit an entry before this member's disk has it. The
+/// function then waits for that entry, so a returned list is never empty.
 pub(crate) async fn read_log(
     source: &impl Source,
     (after, upto): (u64, u64),
@@ -217,7 +221,8 @@ pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Opti
     Ok(None)
 }
 
-/// Whether the member's log has the entries of a manifest; none if the log begins too late to tell.
+/// Whether the member's log continues a manifest, that is, has the same entries up to the manifest's end;
+/// `None` if the log begins too late to tell.
 pub(crate) async fn continues(source: &impl Source, manifest: &Manifest) -> Result<Option<bool>, Error> {
     let end = manifest.end();
     let own = source.moments().newest(0);

@@ -19,12 +19,14 @@ use crate::search::HEARTBEAT;
 use crate::session::IDLE_HEARTBEAT;
 use crate::source::Source;
 
-/// How often a leader lists the folder of each earlier cluster ID.
+/// The interval at which a leader lists the folder of each [`Ancestor`].
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a follower checks whether it has become the leader.
 const LEADERSHIP_POLL: Duration = Duration::from_secs(2);
 
-/// A running cluster publishes a manifest within this time, even if it is idle.
+/// A running cluster publishes a manifest within this time, even if it is idle. `IDLE_HEARTBEAT` is the
+/// seconds between an idle leader's manifests, and `HEARTBEAT` the most seconds that a leader needs to
+/// publish one that is due.
 const MAX_SILENCE: Duration = Duration::from_secs((IDLE_HEARTBEAT + 2 * HEARTBEAT).unsigned_abs());
 
 /// A running cluster from which this one was restored, directly or through other restores.
@@ -93,7 +95,8 @@ pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &C
     }
 }
 
-/// What a leader has seen in the folder of an earlier ID of its cluster.
+/// A cluster from which this one descends by restores, and what this leader has seen in that cluster's
+/// folder.
 struct Ancestor {
     archive: Archive,
     cache: Cache,
@@ -103,8 +106,8 @@ struct Ancestor {
     signs_of_life: BTreeSet<String>,
     /// When a poll last found a new sign of life.
     written_at: Option<Duration>,
-    /// The cluster to report while it writes. `None` if its last leader has recorded its stop, or an operator
-    /// has retired its timeline.
+    /// The description of this ancestor, which is reported while the ancestor shows signs of life. `None` if
+    /// its last leader has recorded its stop, or an operator has retired its timeline.
     unstopped: Option<SourceCluster>,
 }
 
@@ -126,7 +129,8 @@ impl Ancestor {
                 unstopped: None,
             };
             ancestor.update(&catalog);
-            // Request a manifest now, since an idle cluster would publish its next one only after minutes.
+            // Write a note that asks the ancestor's leader for a manifest now, since an idle cluster would
+            // publish its next one only after minutes.
             if ancestor.unstopped.is_some() {
                 ancestor.archive.request_recheck(&catalog.request_suffix()).await;
             }
@@ -154,8 +158,9 @@ impl Ancestor {
     fn update(&mut self, catalog: &Catalog) {
         self.markers = catalog.markers.keys().cloned().collect();
         self.signs_of_life = catalog.signs_of_life().into_iter().map(str::to_owned).collect();
-        // A timeline may still be written if its leader has not recorded a stop, or if a later timeline has
-        // begun after it.
+        // The cluster may still be running if the newest manifest of its latest timeline is not closed. It
+        // may also be running if a note shows that a later timeline has begun, which has no backup yet
+        // (`successor`).
         let unstopped =
             catalog.latest().filter(|one| !one.newest().closed || catalog.successor(one).is_some()).last();
         let cluster = self.archive.cluster;

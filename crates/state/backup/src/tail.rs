@@ -64,8 +64,8 @@ impl TailNoteName {
 }
 
 impl Tail {
-    /// Reads the note `file`. Returns `None` if it is missing or damaged, and its increments then count as
-    /// lacking their manifest.
+    /// Reads the note `file`. Returns `None` if the note is missing or damaged. The tail's increments are
+    /// then treated like increments that no manifest lists.
     pub(crate) async fn read(archive: &Archive, file: &str) -> Result<Option<Tail>, Error> {
         let bytes = match archive.objects.get(&format!("{PUBLISHED}/{file}")).await {
             Err(error) if error.is_missing() => return Ok(None),
@@ -95,8 +95,9 @@ impl Tail {
     }
 }
 
-/// Makes sure that the backups have the entries up to `applied`. `names` are the manifests to consider, each
-/// writer's in order. `saved` is set to the last state that the backups are found to have.
+/// Makes sure that the backups have the entries up to `applied`. `names` are the manifests to consider,
+/// grouped by writer, and each writer's oldest first. `saved` is set to the last state that the backups are
+/// known to have, even if the upload then fails.
 ///
 /// A copy of the cluster may write to the same folder, with the same indexes and higher revisions. So a
 /// manifest counts only if its entries are those of this member's log.
@@ -112,6 +113,7 @@ pub(crate) async fn save(
     let of_writers = names.chunk_by(|one, other| one.writer == other.writer);
     let mut candidates =
         Vec::from_iter(of_writers.filter_map(|own| own.iter().rfind(|name| name.full <= applied.index)));
+    // Newest first: `history` grows with each new timeline, and `last` is the manifest's last index.
     candidates.sort_by_key(|name| Reverse((name.history, name.last)));
     for name in candidates {
         let manifest = match archive.read_manifest(&name.path()).await {
@@ -143,8 +145,8 @@ pub(crate) async fn save(
     }))
 }
 
-/// Whether a manifest has this member's log up to `applied`. A common request proves a common past: see
-/// [`fingerprint`].
+/// Whether a manifest has this member's log up to `applied`. A request contains a random ID. So if two logs
+/// have the same request at one index, they are equal up to there: see [`fingerprint`].
 async fn has_own_entries(
     source: &impl Source,
     archive: &Archive,
@@ -156,7 +158,8 @@ async fn has_own_entries(
     }
     let mut index = applied.index;
     // If `applied` lies inside an increment, the manifest has no fingerprint for it. Compare the entries
-    // backwards until a request matches, or else compare the fingerprints before that increment.
+    // backwards until a request matches. If the increment has no request up to `applied`, compare the
+    // fingerprints at the index before the increment.
     if let Some(part) = manifest.log.iter().find(|part| (part.first..part.last).contains(&index)) {
         let increment = match archive.read_increment(part).await {
             Err(error) if error.object().is_some() => return Ok(false),
@@ -195,10 +198,10 @@ async fn write(
     }
     // Date the tail by the last time at which its state was known to be current, not by the present time. A
     // member without a quorum may stop long after its cluster has, and even after a restore.
-    let noted = source.moments().between(base.index, applied.index).last().map(|noted| noted.time);
+    let last_sampled = source.moments().between(base.index, applied.index).last().map(|sample| sample.time);
     let current =
         source.moments().spans(applied.index, applied.index).into_iter().filter(|span| !span.is_inferred);
-    let time = current.map(|span| span.until).chain(noted).fold(base.time, i64::max);
+    let time = current.map(|span| span.until).chain(last_sampled).fold(base.time, i64::max);
     while manifest.end().index < applied.index {
         let after = manifest.end().index;
         // Determine the extent and the size of the next increment.
@@ -211,6 +214,7 @@ async fn write(
         let entries = entries(source, after, outline.end.index);
         let owner = Owner::Tail(name.timeline);
         manifest.log.push(archive.write_increment(outline, entries, owner, source.random()).await?);
+        // The increment has stored these spans.
         manifest.spans.clear();
     }
     let tail =

@@ -39,8 +39,8 @@ pub struct Timeline {
 pub enum Target {
     /// The state after this entry.
     Entry(u64),
-    /// The last state with this revision that its route reaches. Changes of users and compactions raise no
-    /// revision.
+    /// The last state with this revision that the route reaches. Several states can have the same revision,
+    /// because changes of users and compactions do not raise it.
     Revision(i64),
 }
 
@@ -68,7 +68,7 @@ impl Target {
 pub struct Route {
     /// The full backup.
     pub full: Full,
-    /// The increments, in order. The last one may continue after the state.
+    /// The increments, in order. The last one may have entries beyond the target.
     pub log: Vec<Part>,
     /// The state to which the route leads.
     pub target: Target,
@@ -120,7 +120,8 @@ impl Timeline {
         (first.full.moment(), self.last())
     }
 
-    /// The manifest with the last entry. One of an earlier leader may reach further than the newest one.
+    /// The manifest that reaches the highest Raft index. An earlier leader's manifest may reach further than
+    /// the newest manifest.
     pub(crate) fn furthest(&self) -> &Manifest {
         self.manifests()
             .fold(self.newest(), |last, one| if one.end().index > last.end().index { one } else { last })
@@ -164,9 +165,9 @@ impl Timeline {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
 
-    /// The shortest route to `target`, if there is one. A route to a revision passes all states of that
-    /// revision, unless a gap divides them. The replay then finds the same changes regardless of when the
-    /// full backups were made.
+    /// The shortest route to `target`, if there is one. A route to a revision begins at a full backup from
+    /// before that revision, and so passes all states of the revision, unless a gap prevents that. This lets
+    /// the replay find the same changes regardless of when the full backups were made.
     pub(crate) fn route(&self, target: Target, defects: &Defects) -> Option<Route> {
         let has_target = |(from, to): &(Moment, Moment)| match target {
             Target::Entry(index) => (from.index..=to.index).contains(&index),
@@ -191,7 +192,8 @@ impl Timeline {
     }
 
     /// Whether the entry after `state` is known to have raised the revision. That follows from a later listed
-    /// state whose revision has grown by as much as its index.
+    /// state whose revision has grown by as much as its index, since every entry in between must then have
+    /// raised the revision.
     pub(crate) fn is_raised_after(&self, state: Moment) -> bool {
         let fulls = self.manifests().map(|manifest| manifest.full.moment());
         let mut known = self.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls);

@@ -38,8 +38,8 @@ pub(crate) async fn state_at(
     // `RESOLUTION` is the precision of the recorded times, in seconds.
     let is_near = |(from, until): (i64, i64)| from - RESOLUTION <= time && time <= until + RESOLUTION;
     for part in &parts {
-        // Only the increments near `time` are downloaded. `stored` is absent in those of the first release,
-        // whose spans must be derived.
+        // Only the increments near `time` are downloaded. An increment without the field `stored` is from the
+        // first release, which recorded no spans, so its spans must be derived.
         match part.stored {
             Some(_) if part.times.is_some_and(is_near) => {
                 spans.extend(archive.read_increment(part).await?.spans)
@@ -55,14 +55,16 @@ pub(crate) async fn state_at(
     {
         return Ok(Ok(last.end()));
     }
-    // The time of a full backup selects it, even if the state at the beginning of that second is gone.
-    let mut listed = timeline.manifests().map(|manifest| manifest.full.moment());
-    let is_kept = |state: &Moment| timeline.route(Target::Entry(state.index), defects).is_some();
+    // The spans may give no state for `time`, or one that cannot be restored any more. A full backup that was
+    // taken in exactly that second is then selected instead.
+    let mut full_states = timeline.manifests().map(|manifest| manifest.full.moment());
+    let is_restorable = |state: &Moment| timeline.route(Target::Entry(state.index), defects).is_some();
     Ok(match found {
-        Ok(Some(state)) if is_kept(&state) => Ok(state),
-        Ok(found) => {
-            listed.rfind(|state| state.time == time).or(found).ok_or_else(|| unknown(timeline, &spans, time))
-        }
+        Ok(Some(state)) if is_restorable(&state) => Ok(state),
+        Ok(found) => full_states
+            .rfind(|state| state.time == time)
+            .or(found)
+            .ok_or_else(|| unknown(timeline, &spans, time)),
         Err(why) => Err(why),
     }
     .or_else(|why| {
@@ -104,7 +106,7 @@ impl Uptime<'_> {
         Uptime { timeline, counted, observed: OnceCell::new() }
     }
 
-    /// The seconds since the timeline began.
+    /// The uptime in seconds since the timeline began.
     pub(crate) fn total(&self) -> i64 {
         self.counted.unwrap_or_else(|| self.observed_after(0))
     }
@@ -169,8 +171,8 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
         return "that time is before the first backup".to_owned();
     }
     if time > last.time {
-        // The advice names a fixed revision, because the newest state may include the operator's mistake a
-        // few seconds from now.
+        // The advice names a fixed revision instead of "the newest state". The backups keep growing, and may
+        // soon include the mistake that the operator wants to undo.
         return format!(
             "the backups end at {}; for their newest state, give revision {} instead of the time (for a \
              restore, also add --index {})",

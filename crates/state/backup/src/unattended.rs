@@ -1,8 +1,8 @@
 //! Chooses the state for `--restore-if-empty`. No operator checks the result before clients use it, so such
 //! an *unattended* restore has three properties:
 //!
-//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no
-//!    machine sees backups that are not retired.
+//! 1. **It is never empty by accident.** An empty cluster starts only if the backup location (the *store*)
+//!    accepts a write, and no machine sees backups in it other than retired ones.
 //! 2. **It never makes a second cluster** beside one that responds, or that this machine has seen running on
 //!    other machines.
 //! 3. **No crash makes it wait without end.** What a dead leader has not published is left out.
@@ -93,7 +93,8 @@ impl Store {
         self.check_unchanged(&chosen.seen, machine).await
     }
 
-    /// Whether any cluster has published a backup here that is not retired.
+    /// Whether any cluster has published a backup here that is not retired. A catalog `is_given_up` if it has
+    /// only retired timelines.
     ///
     /// # Errors
     /// The folder cannot be read, or has only the remains of backups.
@@ -193,8 +194,8 @@ impl Store {
                 described(other.end)
             )));
         }
-        // Request the last published entry. A request for the newest state would wait for the manifest of any
-        // unlisted increment.
+        // Request the last published entry. If a dead leader has left an increment that no manifest lists, a
+        // request for the newest state would wait for that manifest forever.
         let until = if is_planted(Fault::AwaitsDeadLeader) {
             Until::Newest
         } else {
@@ -208,8 +209,9 @@ impl Store {
         }))
     }
 
-    /// Fails if a cluster responds to a request for a sign of life (see `liveness`). A cluster ID is skipped
-    /// if a restore has replaced it, and even an idle leader would have written since.
+    /// Fails if a cluster responds to a request for a *sign of life*, which is a new manifest or a response
+    /// note from its leader (see `liveness`). A cluster is not asked if a restore has continued it under
+    /// another ID, and its last manifest is so old that even an idle leader would have published another.
     async fn check_stopped(
         &self,
         all: &[(Archive, Catalog)],
@@ -287,8 +289,9 @@ async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -
         all.iter().filter(|one| !is_replaced(one, &relatives) && !is_planted(Fault::TrustsSilentWriter))
     {
         let is_beginning = catalog.awaits_first_backup();
-        // The members in leaders' response notes count only while the newest timeline has no manifest that
-        // names them.
+        // Both manifests and leaders' response notes name members. Manifests, the files in `catalog.written`,
+        // are always considered. Response notes are considered only while the newest timeline has no manifest
+        // yet.
         let is_considered = |file: &str| is_beginning || catalog.written.contains_key(file);
         let named = liveness::members(archive, catalog, is_considered).await?;
         let urls = BTreeSet::from_iter(named.iter().flat_map(|member| &member.peer_urls));
@@ -319,8 +322,8 @@ async fn check_unwritten(
 /// Returns the error that a cluster is running, for which `sign` is the evidence.
 ///
 /// If the cluster runs on other machines, this also places a hold, since a later silence may only be a
-/// restart of that cluster. If this machine replaces one of its members, a later silence means that the
-/// cluster is gone.
+/// restart of that cluster. No hold is placed if this machine replaces one of the cluster's members, since a
+/// later silence then means that the cluster is gone.
 fn refuse(
     archive: &Archive,
     members: &[Member],

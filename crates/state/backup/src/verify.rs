@@ -26,10 +26,12 @@ pub struct Verified {
     pub problems: Vec<String>,
 }
 
-/// Restores full backups with all their increments, and compares each full backup with the state that the
-/// previous one and the log between them lead to. Restores the newest two backups of the latest timelines, or
-/// `all` backups of all timelines. For the other backups that the retention keeps, only the existence of
-/// their objects is checked.
+/// Restores full backups with all their increments. Each full backup is compared with the state that results
+/// from the previous full backup and its increments.
+///
+/// By default, the newest two full backups of each latest timeline are restored. With `all`, every backup of
+/// every timeline is. `timeline` restricts the check to one timeline. For the other backups that the
+/// retention keeps, only the existence of their objects is checked.
 ///
 /// # Errors
 /// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
@@ -51,8 +53,8 @@ pub async fn verify(
     let mut restored = BTreeSet::new();
     verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
     for timeline in &timelines {
-        // An increment without a manifest is a problem only if the manifest does not arrive, for which `find`
-        // waits.
+        // If an increment is in no manifest, its manifest is either lost or about to be written. `find` waits
+        // for the manifest, and fails if it does not arrive.
         if catalog.unlisted(timeline).is_some() {
             match find(archive, Wanted { timeline: Some(timeline.id), until: Until::Newest }).await {
                 Ok(_) => {}
@@ -66,8 +68,8 @@ pub async fn verify(
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {
             restored.insert(&manifest.full.name);
-            // The manifest is still a segment, so the manifest with its earlier increments is lost, or was
-            // just pruned.
+            // The catalog joins each segment with the manifest that lists the earlier increments. If a
+            // manifest is still not whole, that earlier manifest is lost or was just pruned.
             if !manifest.is_whole() {
                 if !was_pruned(archive, Some(&manifest.full.name)).await? {
                     verified.problems.push(manifest.loss());
@@ -121,9 +123,9 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Checks against the listing those backups that the retention keeps and that are not in `restored`. Returns
-/// their number, and a message for each one that lacks an object. Expired backups are skipped, since a
-/// bucket's lifecycle rule may have removed them.
+/// Checks that the catalog lists all objects of the backups that the retention keeps and that are not in
+/// `restored`. Returns their number, and a message for each one that lacks an object. Expired backups are
+/// skipped, since a bucket's lifecycle rule may have removed them.
 fn list_others(
     catalog: &Catalog,
     only: Option<Id>,
@@ -153,8 +155,8 @@ fn list_others(
     (kept.len(), losses)
 }
 
-/// Restores one manifest, whose full backup must have the hash `expected`. Returns the hash that the next one
-/// must have.
+/// Restores `manifest`, whose full backup must have the hash `expected`. Returns the hash that the full
+/// backup of `next` must have, if the increments reach that far.
 async fn check(
     archive: &Archive,
     (manifest, next): (&Manifest, Option<&Manifest>),
@@ -203,7 +205,7 @@ async fn check(
     Ok(reached.map(|(_, hash)| hash))
 }
 
-/// Whether nothing lists an object any longer.
+/// Reloads the catalog, and returns whether no manifest and no tail lists `object` any longer.
 async fn was_pruned(archive: &Archive, object: Option<&str>) -> Result<bool, Error> {
     let catalog = Catalog::load(archive).await?;
     let listed = catalog.entries.iter().flat_map(|entry| entry.manifest.objects());

@@ -1,5 +1,5 @@
-//! Finds the file system that a directory is on, in Linux's table of mounts. `location` uses this to
-//! distinguish an unmounted share from an emptied one.
+//! Finds the file system that a directory is on, in Linux's table of mounts. The module `location` uses this
+//! to distinguish an unmounted share from an emptied one.
 
 use std::path::{Path, PathBuf};
 
@@ -14,19 +14,21 @@ pub(crate) fn of(dir: &Path) -> Option<Volume> {
 }
 
 /// Finds the file system of `dir` in the text of the mount table. The resulting ID is the same on all
-/// machines that mount a share under the same name, and differs from the ID of the bare mount point.
+/// machines that mount a share under the same name, and differs from the ID that `dir` has while the share is
+/// not mounted.
 fn in_table(table: &str, dir: &Path) -> Option<Volume> {
     let mounts = Vec::from_iter(table.lines().filter_map(Mount::parse));
-    let above = || mounts.iter().filter(|mount| dir.starts_with(&mount.point));
-    // A path is resolved from the root. Each step enters the mount that is nearest to the root within the
-    // present one.
-    let mut found = above().min_by_key(|mount| mount.depth())?;
-    while let Some(inner) = above()
+    let enclosing_mounts = || mounts.iter().filter(|mount| dir.starts_with(&mount.point));
+    // A mount can hide another one, so the search follows the path from the root, as the kernel does. Each
+    // step enters the child of the current mount whose mount point comes first on the way to `dir`.
+    let mut found = enclosing_mounts().min_by_key(|mount| mount.depth())?;
+    while let Some(inner) = enclosing_mounts()
         .filter(|mount| mount.parent == found.id && mount.id != found.id)
         .min_by_key(|mount| mount.depth())
     {
         found = inner;
     }
+    // The path of `dir` within its file system.
     let within = PathBuf::from_iter(found.root.join(dir.strip_prefix(&found.point).ok()?).components());
     let id = format!("{} {} {}", found.kind, found.source, within.display());
     Some(Volume {
@@ -39,7 +41,8 @@ fn in_table(table: &str, dir: &Path) -> Option<Volume> {
 struct Mount<'a> {
     id: &'a str,
     parent: &'a str,
-    /// The directory of the file system that is mounted. It is `/`, except for a bind mount.
+    /// The directory within the file system that appears at the mount point. It is `/`, except for a bind
+    /// mount.
     root: PathBuf,
     point: PathBuf,
     kind: &'a str,

@@ -7,18 +7,20 @@ use mvcc::{ProgressState, Store};
 
 use crate::error::Error;
 
-/// The compacted rows that are removed in one step.
+/// The most rows that one compaction step removes. A row is one revision of one key in the store.
 pub(crate) const COMPACTION_ROWS: usize = 4_096;
 
-/// The most compaction steps after one flush that only search the index, and remove no rows.
+/// A compaction step may only search the store's key index, and remove no rows. After one flush, at most this
+/// many such steps are taken.
 const SEARCH_STEPS: usize = 64;
 
 /// A thread that runs one flush and a part of the compaction. Dropping the handle waits for the thread.
 pub(crate) struct WriteBehind(Option<JoinHandle<Result<(), Error>>>);
 
 impl WriteBehind {
-    /// Flushes the closed batches of the write buffer, and then removes up to twice as many compacted rows as
-    /// were flushed. So the store does not grow while compacted rows remain.
+    /// Starts a thread that flushes the completed batches of entries from the store's write buffer, and then
+    /// removes up to twice as many compacted rows as it has flushed. So the store does not grow as long as
+    /// there are compacted rows to remove.
     pub(crate) fn start(backend: Backend, store: Store) -> Result<WriteBehind, Error> {
         let write = move || {
             let mut rows = 2 * backend.flush_all().map_err(Error::local)?.rows;

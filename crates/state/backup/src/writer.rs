@@ -43,8 +43,8 @@ use crate::session::Session;
 use crate::source::{Source, fingerprint};
 use crate::source_cluster;
 
-/// Fewer bytes than this many increments of [`Plan::increment_bytes`] are replayed within seconds, and cause
-/// no extra full backup.
+/// Increments with fewer bytes in total than this multiple of [`Plan::increment_bytes`] are replayed within
+/// seconds, so they cause no *extra* full backup, one that is written outside the schedule.
 const SHORT_REPLAY: u64 = 8;
 
 /// When backups are written, and which are kept.
@@ -160,7 +160,8 @@ struct TermState {
     may_write: bool,
     /// Whether this leader has committed the cluster's record since its last full backup.
     is_recorded: bool,
-    /// Since when this leader has waited for the flags of members that are starting.
+    /// Since when this leader has waited for starting members to add their backup flags to the cluster's
+    /// record.
     awaits_flags_since: Option<Duration>,
     cache: Cache,
     /// The ranges that could be restored at the last audit, extended by what was published since.
@@ -192,7 +193,7 @@ struct Writer<'a, S> {
     /// Whether the first session of this process has to begin a new timeline.
     is_forced: bool,
     term_state: TermState,
-    /// The state of the last term in which this member has published a manifest, and when it lost that
+    /// The `TermState` of the last term in which this member has published a manifest, and when it lost that
     /// leadership.
     ended: Option<(TermState, Duration)>,
     /// The last state that this process has seen in the backups.
@@ -275,7 +276,8 @@ impl<S: Source> Writer<'_, S> {
         let (due, logged) = self.term_state.round_due;
         let is_requested = {
             let state = self.control.state.lock();
-            // Without a manifest, flush requests wait for the round after the next full backup.
+            // A flush request asks for an increment now. Without a manifest, flush requests wait for the
+            // round after the next full backup.
             let can_flush = !self.term_state.may_write || self.manifest().is_some();
             !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && !self.term_state.may_write
         };
@@ -372,7 +374,8 @@ impl<S: Source> Writer<'_, S> {
             return Ok(());
         };
         let is_first = session.published.is_none();
-        // In these cases, publish a whole manifest instead of a segment.
+        // After a scan, for a flush request, and after the upload of a full backup, publish a whole manifest
+        // instead of a segment.
         if catalog.is_some() || is_flush || session.uploaded.is_some() {
             session.omitted = 0;
         } else if session.is_idle(source, &self.control.status()) {
@@ -380,8 +383,9 @@ impl<S: Source> Writer<'_, S> {
         }
         self.write_increments().await?;
         if is_first && !is_flush && self.manifest().is_some_and(Manifest::is_sealed) {
-            // Publish again, as a segment. If this cluster is a copy, the source cluster's polls would miss
-            // the whole manifest, whose name sorts too early.
+            // A *sealed* manifest has so many increments that segments continue it. Publish again, as a
+            // segment: if this cluster is a copy, the source cluster's polls would miss the whole manifest,
+            // whose name sorts before the markers that they list.
             self.publish().await?;
         }
         if let Some(session) = self.term_state.session.as_mut().filter(|session| session.uploaded.is_some()) {
@@ -418,12 +422,14 @@ impl<S: Source> Writer<'_, S> {
         let now = self.source.elapsed();
         let is_routine =
             now >= *due && rounds.failures == 0 && session.is_behind(self.source.moments().newest(0));
-        // A routine round uploads an increment, and polls only when that is due. Other rounds always poll.
+        // A routine round, which uploads an increment on schedule, polls only when a poll is due. Other
+        // rounds always poll, unless they scan anyway.
         if !is_requested && !checks.is_due(now) && (!is_routine || checks.is_poll_due(now)) {
             checks.poll(self.archive, session.writer, own, now).await?;
         }
-        // Also check before a new full backup is published, since afterwards only an audit checks the
-        // previous one.
+        // A spot check makes an audit due if the newest backup has lost an object. It runs when a poll is
+        // due, and also before a new full backup is published, since afterwards only an audit checks the
+        // previous full backup.
         if (checks.is_poll_due(now) || session.uploaded.is_some()) && now < checks.audit_due {
             let newest = session.manifest.as_ref().zip(session.published_whole.as_deref());
             checks.spot_check(self.archive, newest, now).await?;
@@ -461,6 +467,7 @@ impl<S: Source> Writer<'_, S> {
         let is_audit_due = source.elapsed() >= self.term_state.checks.audit_due;
         let own = self.term_state.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
+        // Whether a note reports damage in one of the manifest's objects.
         let is_noted = self.manifest().is_some_and(|manifest| {
             manifest.objects().any(|(name, _)| catalog.markers.contains_key(&damage_note(name)))
         });
@@ -515,8 +522,9 @@ impl<S: Source> Writer<'_, S> {
         let before = session.published.clone();
         let published = session.publish(self.source, self.archive, &self.control.status()).await;
         if self.source.elapsed() > self.term_state.confirmed_at + SCAN_PERIOD / 2 {
-            // The leadership was confirmed long ago, so a new leader may no longer scan for this manifest.
-            // Until that leader has read it, the manifest looks like a competing cluster's.
+            // The leadership was confirmed long ago, so there may be a new leader that has stopped scanning
+            // for late manifests. Until that leader has read this manifest, it looks like a competing
+            // cluster's. So a note asks that leader to read the folder now.
             self.archive
                 .request_recheck(&format!("{}-{}", session.writer, self.term_state.confirmed_at.as_secs()))
                 .await;
@@ -545,7 +553,8 @@ impl<S: Source> Writer<'_, S> {
                 }
             }
             // Report the manifest as restorable only if this member has the keys of all objects that it has
-            // adopted from earlier leaders.
+            // adopted from earlier leaders. In `earlier_keys`, `Some(None)` is an unencrypted object, and
+            // `None` is an object whose key was not recorded.
             let is_usable = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
             let is_readable = session.earlier_keys.iter().all(|key| key.as_ref().is_some_and(is_usable))
                 || is_planted(Fault::KeepsChainAfterKeyChange);
@@ -651,7 +660,8 @@ impl<S: Source> Writer<'_, S> {
         if !self.plan.schedule.is_due(self.term_state.full_at, now) {
             return self.wants_extra_full().then_some(Urgency::Optional);
         }
-        // Copies of an unchanged state would push out backups that differ.
+        // An unchanged state gets no new full backup, because the retention would then delete older backups
+        // of other states.
         let has_changed = self.source.moments().newest(now).index > manifest.full.index;
         if !has_changed {
             self.term_state.full_at = now;
@@ -662,11 +672,12 @@ impl<S: Source> Writer<'_, S> {
 
     /// Whether an extra full backup should shorten restores, because the increments have outgrown both the
     /// last full backup and the database. Replaying them takes several times as long as reading a full
-    /// backup. The new backup is about as large as they are at most, so the uploads double at most.
+    /// backup. The extra backup is at most about as large as those increments, so extra backups at most
+    /// double the uploaded bytes.
     fn wants_extra_full(&self) -> bool {
         let source = self.source;
-        // A member of 0.8.0 records no flags. As the leader, it would count extra backups against the
-        // retention.
+        // A member that runs Cairn 0.8.0 has no entry in the cluster's record, and does not know extra
+        // backups. If it became the leader, it would count them against the retention.
         let all_know_extras = || {
             let record = &source.cluster().get().backups;
             source.member_ids().iter().all(|id| record.members.contains_key(id))
@@ -681,7 +692,8 @@ impl<S: Source> Writer<'_, S> {
     /// Whether a member whose data were later found to have diverged may have written the newest full backup.
     fn is_full_suspect(&self) -> bool {
         let trusted_from = self.source.cluster().read(|cluster| cluster.backups.trusted_from);
-        // A backup that begins before that index is applied would not be trusted either.
+        // Full backups below the index `trusted_from` are suspect. Until this member has applied that index,
+        // a new full backup would be suspect too, so none is requested.
         trusted_from <= self.source.moments().newest(0).index
             && self.manifest().is_some_and(|manifest| manifest.full.index < trusted_from)
     }
@@ -698,7 +710,8 @@ impl<S: Source> Writer<'_, S> {
             self.term_state.extras_from = Duration::MAX;
             return;
         }
-        // On a slow link, increments get at least half of the time to themselves.
+        // The next extra backup waits for as long as this upload took, so that on a slow link increments get
+        // at least half of the time to themselves.
         let now = self.source.elapsed();
         self.term_state.extras_from = now + (now - began);
         self.term_state.fulls.record(&uploaded, self.source.elapsed(), LONGEST_BACKOFF);
@@ -794,6 +807,8 @@ impl<S: Source> Writer<'_, S> {
             return;
         };
         let Writer { source, archive, attempts, .. } = *self;
+        // Whether the pruning also lists all increments, to find those without a manifest. A probe retries
+        // one deletion that the bucket has refused.
         let sweeps = loop {
             match self.term_state.pruning.next(source.elapsed()) {
                 Next::Wait => return,

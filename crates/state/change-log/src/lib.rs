@@ -31,7 +31,8 @@ const WINDOW: i64 = 64;
 const READ_BYTES: usize = 64 << 20;
 const MIN_COST: usize = 512;
 
-/// The most keys that an entry lists. It also stops once their names have [`KEY_BYTES`] bytes.
+/// The most keys that an entry lists. The list also ends once the listed keys have [`KEY_BYTES`] bytes in
+/// total.
 const MAX_LISTED_KEYS: usize = 10;
 const KEY_BYTES: usize = 4 << 10;
 
@@ -83,7 +84,8 @@ impl Filter {
     }
 }
 
-/// Builds one page of entries. The page ends after `limit` entries, or once they have `bytes` bytes.
+/// Builds one page of entries. `current` is the store's current revision. The page ends after `limit`
+/// entries, or once they have `bytes` bytes.
 ///
 /// # Errors
 /// The store cannot be read, or was compacted meanwhile.
@@ -169,7 +171,8 @@ fn gap_length(store: &Store, oldest: i64, newest: i64, at_oldest: bool) -> Resul
             has_change = true;
             true
         })?;
-        // The read is limited to little memory. If it stops before `to`, it has met rows, so there is no gap.
+        // `KEY_BYTES` serves here only as a small memory limit for the read. If that limit stops the read
+        // before `to`, the read has met rows, so `from..=to` is not a gap.
         if has_change || history.next <= to {
             at_most = length - 1;
         } else {
@@ -223,8 +226,8 @@ impl Summary {
         old.map_or(0, |old| old.value.len() + MIN_COST)
     }
 
-    /// Completes the entry. The common prefix of several keys is shortened to the last `/` or `:`, unless it
-    /// would then include keys before the requested range.
+    /// Completes the entry. The common prefix of several keys is cut after its last `/` or `:`, unless the
+    /// shorter prefix would cover keys before the start of the requested range.
     fn finish(self, range: &KeyRange) -> LogEntry {
         let Summary { mut entry, plan, .. } = self;
         if undo::key_count(&entry) > 1 {
@@ -237,16 +240,17 @@ impl Summary {
     }
 }
 
-/// The version that a change replaced. None if it cannot be read, as after a compaction; an undo cannot read
-/// it either then.
+/// The version that a change replaced. None if that version cannot be read, as after a compaction. In that
+/// case an undo cannot read it either.
 fn replaced_version(store: &Store, change: Change<'_>) -> Option<KeyValue> {
     let key = KeyRange::Key(Bytes::copy_from_slice(change.key));
     let found = store.range(&RangeQuery { revision: change.revision - 1, ..RangeQuery::new(key) }).ok()?;
     found.records.first().map(|record| record.decode())
 }
 
-/// The lease that a key has after a put, or had before a deletion. It serves to recognize locks, whose keys
-/// end with a hexadecimal lease ID, so the lookup is skipped for other deleted keys.
+/// The lease that a key has after a put, or had before a deletion. The lease serves only to recognize locks,
+/// whose keys end with a hexadecimal lease ID. So for a deleted key that does not end with a hexadecimal
+/// digit, the earlier lease is not looked up.
 fn lease_of(store: &Store, change: Change<'_>) -> i64 {
     if change.version > 0 || !change.key.last().is_some_and(u8::is_ascii_hexdigit) {
         return change.lease;

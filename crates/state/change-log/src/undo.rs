@@ -1,7 +1,8 @@
 //! Builds every `cairn undo` command that Cairn prints: in `log`, `undo`, `import` and the console.
 //!
-//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. So no
-//! [`Extent`] prints `--to` alone, which would reverse every later change.
+//! A printed command may be pasted days later, and must then keep what clients have written meanwhile. `--to`
+//! alone would reverse every later change, so an [`Extent`] always limits it with `--seen` or
+//! `--only-deleted`.
 //!
 //! `--to` names the revision whose state is restored, and `--seen` the last revision that is undone. `word`
 //! quotes bytes as one shell argument.
@@ -27,7 +28,7 @@ pub enum Keys {
 pub enum Extent {
     /// The changes between two revisions.
     Changes {
-        /// The revision whose state is wanted.
+        /// The revision whose state is restored.
         to: i64,
         /// The last revision that is undone.
         seen: i64,
@@ -35,12 +36,13 @@ pub enum Extent {
         /// reverse other changes with the same revisions, as after a restore.
         plan: Option<u32>,
     },
-    /// The deletion of the selected container, which removed the container itself at this revision.
-    /// Kubernetes deleted its objects earlier, and `undo` finds the revision at which that began.
+    /// The deletion of the selected container. The value is the revision that removed the container's own
+    /// key. Kubernetes deleted its objects earlier, and `undo` finds the revision at which that began.
     Deletion(i64),
     /// The last deletion of the selected container.
     LastDeletion,
-    /// All deletions after this revision, for a deletion whose end is not known.
+    /// All deletions of keys after this revision. This is used if the revision at which a deletion ends is
+    /// not known.
     DeletionsAfter(i64),
 }
 

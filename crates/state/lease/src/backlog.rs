@@ -8,7 +8,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The most ticks that are remembered. Further ticks are merged into the last, which delays expiry more.
+/// The most ticks (periodic calls of [`Backlog::tick`]) that are remembered. Further ticks are merged into
+/// the last, which delays expiry more.
 const MAX_TICKS: usize = 1_024;
 
 /// The committed entries that are not applied yet.
@@ -16,8 +17,8 @@ const MAX_TICKS: usize = 1_024;
 pub(crate) struct Backlog {
     /// The time and the commit index of each tick whose entries are not all applied.
     ticks: VecDeque<(Duration, u64)>,
-    /// The time of the oldest earlier tick with unapplied entries, as it was at the last tick and at the tick
-    /// before that.
+    /// Each tick looks up the time of the oldest earlier tick whose entries are still unapplied. This has the
+    /// results of the last two lookups, the newer one first.
     oldest: [Option<Duration>; 2],
 }
 
@@ -29,8 +30,8 @@ impl Backlog {
         }
         self.oldest = [self.ticks.front().map(|&(time, _)| time), self.oldest[0]];
         let is_full = self.ticks.len() >= MAX_TICKS;
-        // A tick is recorded only if it has new unapplied entries. If the list is full, it is merged into the
-        // last.
+        // A tick is recorded only if it has new unapplied entries. If the list is full, the tick is merged
+        // into the last recorded one.
         match self.ticks.back_mut() {
             Some((_, index)) if is_full || *index == committed => *index = committed,
             _ if committed > applied => self.ticks.push_back((now, committed)),
@@ -38,8 +39,8 @@ impl Backlog {
         }
     }
 
-    /// The time up to which deadlines count as passed. It advances only one tick after the entries are
-    /// applied, so that the renewals that waited for them are executed first.
+    /// The time up to which deadlines count as passed. After entries are applied, the horizon stays for one
+    /// more tick before it advances, so that the renewals that waited for those entries are executed first.
     pub(crate) fn horizon(&self, now: Duration) -> Duration {
         self.oldest.into_iter().flatten().fold(now, Duration::min)
     }

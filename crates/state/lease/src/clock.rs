@@ -6,8 +6,8 @@ use std::time::Duration;
 ///
 /// A process can be stopped, its machine can be suspended or migrated, and the system's clock can jump. No
 /// client can renew a lease meanwhile, so that time must not expire a lease. The process proves that it runs
-/// by regular ticks: of the time between two ticks, at most `longest_gap` counts. The excess is never
-/// visible, not even to a read before the next tick.
+/// by regular ticks: of the time between two ticks, at most `longest_gap` counts. [`Clock::read`] applies the
+/// same limit, so a read after a pause leaves out the excess even before the next tick.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     longest_gap: Duration,
@@ -38,7 +38,7 @@ impl Clock {
     /// Records that the process runs, and returns this clock's time.
     pub(crate) fn tick(&mut self, now: Duration) -> Duration {
         let before = self.read(self.ticked);
-        // Planted: leases lose the time in which their leader slept.
+        // Planted: the time for which the primary was paused counts against the leases.
         if !planted::is("sleep-counts") {
             self.missed += now.saturating_sub(self.latest());
         }

@@ -18,7 +18,7 @@ pub struct KeyList {
     keys: Vec<Box<[u8]>>,
 }
 
-/// Keys that were attached or detached.
+/// The keys that were attached to a lease or detached from it while a list was being read.
 type Changed = BTreeSet<Box<[u8]>>;
 
 /// For each list in progress, by its number: its lease, and the keys that have changed since it began.
@@ -60,8 +60,8 @@ impl Lessor {
         KeyList { lease, number, keys: Vec::new() }
     }
 
-    /// Reads up to `limit` more keys. Returns all keys, in byte order, once the list is complete; an empty
-    /// list if the lease was revoked meanwhile.
+    /// Reads up to `limit` more keys. Returns `None` while the list is incomplete, and then all keys in byte
+    /// order. The result is empty if the lease was revoked meanwhile.
     pub fn list_keys(&mut self, list: &mut KeyList, limit: usize) -> Option<Vec<Box<[u8]>>> {
         let page = self.keys_after(list.lease, list.keys.last().map(AsRef::as_ref), limit);
         let is_last = page.len() < limit;

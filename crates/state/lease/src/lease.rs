@@ -75,7 +75,7 @@ impl std::error::Error for Error {}
 /// One lease.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// Granted seconds, never below the minimum.
+    /// The granted time to live in seconds, never below the lessor's minimum time to live.
     pub(crate) ttl: i64,
     /// Seconds left at the last checkpoint, or zero.
     pub(crate) checkpoint: i64,
@@ -87,11 +87,13 @@ pub(crate) struct Lease {
     pub(crate) checkpoints_sent: u32,
     /// The number of requests to clear the checkpoint that are not applied yet.
     pub(crate) clearings_sent: u32,
-    /// Whether the checkpoint queue holds a slot for this lease.
+    /// Whether this lease has a slot in the primary's queue of due checkpoints, which is separate from the
+    /// heap of deadlines.
     pub(crate) checkpoint_queued: bool,
-    /// When the next checkpoint is due. `pace` is the interval between that time and the last renewal,
-    /// checkpoint or promotion.
+    /// When the next checkpoint is due.
     pub(crate) next_checkpoint: Duration,
+    /// The interval that ends at `next_checkpoint`. It began with the last renewal or checkpoint, or when
+    /// this member became the primary.
     pub(crate) pace: Duration,
     /// The attached keys in the order in which they are deleted and listed.
     pub(crate) keys: BTreeSet<Box<[u8]>>,

@@ -23,23 +23,24 @@ use crate::spread::DeadlineSpread;
 /// Maximum time to live in seconds, about 285 years: a deadline in nanoseconds must fit etcd's clock.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// The minimum time between two checkpoints of a lease. Checkpoints store whole seconds, so more would be
-/// useless.
+/// The minimum time between two checkpoints of a lease. Checkpoints store whole seconds, so more frequent
+/// ones would be useless.
 const MIN_CHECKPOINT_PACE: Duration = Duration::from_secs(1);
 
-/// A long lease gets a checkpoint whenever this fraction (one hundredth) of its time to live has passed. That
-/// is the most that a leader change can add to it.
+/// A long lease gets this many regular checkpoints during its time to live. So a leader change prolongs such
+/// a lease by at most one hundredth of its time to live.
 const CHECKPOINTS_PER_TTL: u32 = 100;
 
 /// In a new primary term, a long lease gets its first checkpoint after its time to live divided by this
 /// number. The interval then doubles eight times to reach the regular one, just as it does from a second to
 /// five minutes for shorter leases.
-const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
+const FIRST_CHECKPOINT_DIVISOR: u32 = CHECKPOINTS_PER_TTL << 8;
 
-/// In a new primary term, the early checkpoints begin in groups of this many leases, [`EARLY_PACE`] apart.
-/// Each term starts with different leases, so that all leases get checkpoints even if leaders keep crashing.
+/// *Early* checkpoints are those at the start of a new primary term. They begin in groups of this many
+/// leases, [`EARLY_GROUP_GAP`] apart. Each term starts with different leases, so that all leases get
+/// checkpoints even if leaders keep crashing.
 const EARLY_LEASES: usize = 256;
-const EARLY_PACE: Duration = Duration::from_secs(10);
+const EARLY_GROUP_GAP: Duration = Duration::from_secs(10);
 
 /// Options of a [`Lessor`]. The minimum time to live must be the same on all members, since it affects
 /// grants; the rest only matters on the primary.
@@ -48,16 +49,17 @@ pub struct Config {
     /// Minimum time to live in seconds; shorter requests are raised to it. A lease must outlive an election,
     /// during which it cannot be renewed: see [`Config::min_ttl_for`].
     pub min_ttl: i64,
-    /// Maximum time between two checkpoints of a lease that is not renewed, or a hundredth of its time to
-    /// live if that is longer. `None` disables checkpoints.
+    /// Maximum time between two checkpoints of a lease that is not renewed. If a hundredth of the lease's
+    /// time to live is longer, that hundredth is the maximum instead. `None` disables checkpoints.
     pub checkpoint_interval: Option<Duration>,
     /// Time after which an expired lease that still exists is returned for revocation again.
     pub revoke_retry: Duration,
     /// Revocations per second that the cluster can handle. A new primary spreads the deadlines of its leases
-    /// over time so that they need at most three quarters of it.
+    /// over time so that their revocations need at most three quarters of this rate.
     pub revoke_rate: usize,
-    /// The most time that counts between two calls of [`Lessor::expired`] on a primary, which are due at
-    /// every tick. If more has passed, the process was paused, and no client could renew its lease.
+    /// A primary calls [`Lessor::expired`] at every tick. At most this much of the time between two calls
+    /// counts against leases. If more has passed, the process was paused, and no client could renew its
+    /// lease.
     pub longest_gap: Duration,
 }
 
@@ -104,7 +106,8 @@ pub enum Renewal {
 }
 
 /// The number of a period in which this member was the primary. A caller that reads it before it confirms
-/// leadership, and passes it to [`Lessor::renew`], ensures that both belong to the same period.
+/// leadership, and passes it to [`Lessor::renew`], ensures that the confirmation and the renewal belong to
+/// the same period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PrimaryTerm(u64);
 
@@ -156,12 +159,13 @@ pub struct Lessor {
     /// The leases, ordered by ID so that they can be read in pages.
     leases: BTreeMap<LeaseId, Lease>,
     primary: Option<Primary>,
-    /// The number of leases ever inserted. A lease's number tells its slots from those of an earlier lease
-    /// with the same ID.
+    /// The number of leases ever inserted. Each new lease gets this count as its `generation`, which
+    /// distinguishes its slots from those of an earlier lease with the same ID.
     generations: u64,
     /// The number of times this member became the primary, which is also the current [`PrimaryTerm`].
     primary_terms: u64,
-    /// The changes that the key lists in progress must account for.
+    /// A reader may list the keys of a lease in pages, and unlock the lessor between them. This records the
+    /// keys that are attached or detached meanwhile, so that each such list can be corrected at its end.
     pub(crate) key_changes: Changes,
 }
 
@@ -255,8 +259,9 @@ impl Lessor {
         if remaining_ttl > 0 {
             lease.checkpoints_sent = lease.checkpoints_sent.saturating_sub(1);
         } else {
-            // The request to clear was proposed after all pending checkpoints, so none of them is still in
-            // flight.
+            // `checkpoints_sent` and `clearings_sent` count the checkpoints and the requests to clear that
+            // are proposed but not yet applied. This request to clear was proposed after all those
+            // checkpoints, so none of them is still in flight.
             lease.checkpoints_sent = 0;
             lease.clearings_sent = lease.clearings_sent.saturating_sub(1);
         }
@@ -335,9 +340,9 @@ impl Lessor {
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);
             slots.push(Slot { at: lease.deadline, id, generation: lease.generation });
             // The first checkpoint comes soon, so that a lease expires even if leaders change often.
-            // `turn` is the delay of this lease's group of early checkpoints.
-            let turn = EARLY_PACE.saturating_mul(u32::try_from(rank / EARLY_LEASES).unwrap_or(u32::MAX));
-            let pace = (lease.full_span() / FIRST_CHECKPOINT).max(turn.min(lease.span() / 2));
+            let group_delay =
+                EARLY_GROUP_GAP.saturating_mul(u32::try_from(rank / EARLY_LEASES).unwrap_or(u32::MAX));
+            let pace = (lease.full_span() / FIRST_CHECKPOINT_DIVISOR).max(group_delay.min(lease.span() / 2));
             queue_checkpoint(&self.config, &mut primary, id, lease, now, pace);
         }
         primary.expiries = Schedule::from_slots(slots);
@@ -364,8 +369,8 @@ impl Lessor {
     /// Gives a lease its full time to live again.
     ///
     /// The caller must read `primary_term`, then confirm leadership with a quorum, and then call this without
-    /// waiting in between. Otherwise another member may have been the primary meanwhile, which does not have
-    /// this renewal, or the lease may have been revoked.
+    /// waiting in between. Otherwise another member may have become the primary meanwhile and would not know
+    /// of this renewal, or the lease may have been revoked.
     ///
     /// # Errors
     /// [`Error::NotPrimary`], also in another primary term; [`Error::NotFound`], [`Error::Expired`].
@@ -379,8 +384,9 @@ impl Lessor {
             return Err(Error::Expired);
         }
         // The deadline is extended even if the checkpoint has to be cleared first, since that may take longer
-        // than the lease has left. The deadline never decreases, although a promotion may have postponed it
-        // beyond the full time to live: the slot in the queue has to stay a lower bound.
+        // than the lease has left. `promote` may have postponed the deadline beyond the full time to live.
+        // Even then the deadline must not decrease, because the lease's slot in the queue has to stay a lower
+        // bound for it.
         lease.deadline = lease.deadline.max(now.saturating_add(lease.full_span()));
         // A checkpoint that is proposed and not applied counts too: the next primary would mistake it for the
         // remaining time after this renewal. Planted: such a checkpoint makes the renewed lease expire too
@@ -391,7 +397,7 @@ impl Lessor {
             return Ok(Renewal::ClearCheckpoint);
         }
         // Clients renew after a third of the time, so a lease without a renewal for half of it is
-        // probably abandoned.
+        // probably abandoned, and gets its next checkpoint then.
         queue_checkpoint(&self.config, primary, id, lease, now, lease.span() / 2);
         Ok(Renewal::Renewed(lease.ttl))
     }
@@ -510,7 +516,8 @@ impl Lessor {
         self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(&id, _)| id).collect()
     }
 
-    /// Whether this member is still the primary of `term`, and a lease has expired but is not revoked yet.
+    /// Whether this member is still the primary of `term`, and the lease `id` has expired but is not revoked
+    /// yet.
     pub fn is_expired(&self, term: PrimaryTerm, id: LeaseId, now: Duration) -> bool {
         self.primary_term() == Some(term)
             && self.leases.get(&id).is_some_and(|lease| lease.deadline <= self.read_clock(now))
@@ -587,8 +594,9 @@ impl Lessor {
         self.leases.get(&id).is_some_and(|lease| lease.keys.contains(key))
     }
 
-    /// Up to `limit` leases that follow `after`, by id, each with its deadline; zero if this member is not
-    /// the primary. Reading them in pages avoids holding the lessor's lock for long.
+    /// Up to `limit` leases that follow `after`, in the order of their IDs, each with its deadline. The
+    /// deadlines are zero if this member is not the primary. Reading them in pages avoids holding the
+    /// lessor's lock for long.
     pub fn page(&self, after: Option<LeaseId>, limit: usize) -> Vec<(Duration, LeaseId)> {
         let deadline = |lease: &Lease| if self.is_primary() { lease.deadline } else { Duration::ZERO };
         let following = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
@@ -662,7 +670,7 @@ fn queue_checkpoint(
 fn checkpoint(lease: &mut Lease, left: Duration) -> Option<i64> {
     let remaining_ttl = i64::try_from(ceil_seconds(left)).unwrap_or(i64::MAX);
     // No checkpoint is proposed while a request to clear is pending. It would be applied after that request,
-    // and would outlive the renewal.
+    // and would record a remaining time from before the renewal.
     let is_needed = remaining_ttl < lease.seconds() && lease.clearings_sent == 0;
     lease.checkpoints_sent += u32::from(is_needed);
     is_needed.then_some(remaining_ttl)

@@ -19,28 +19,29 @@
 //! of leases to the log as *checkpoints*, and a new primary continues from the last one:
 //!
 //! - of all leases, just before it transfers its leadership or stops ([`Lessor::last_checkpoints`]);
-//! - of a lease that was not renewed for half of its time, and again whenever half of the remaining time has
-//!   passed, but at least every five minutes, or every hundredth of its time to live if that is longer;
+//! - of a lease that was not renewed for half of its time to live, and again whenever half of the remaining
+//!   time has passed. These intervals are capped at five minutes, or at a hundredth of the time to live if
+//!   that is longer;
 //! - of all leases in the first seconds of a primary term, after 1 s, 2 s more, 4 s more and so on until they
-//!   are renewed, because the next leader change may follow soon. Leases of over seven hours begin later, in
-//!   proportion. So do all leases after the first 256, so that the cost of a new term does not grow with
-//!   their number.
+//!   are renewed, because the next leader change may follow soon. For a lease of over seven hours, the first
+//!   of these checkpoints comes later, in proportion to its time to live. It also comes later for all leases
+//!   after the first 256, so that the cost of a new term does not grow with the number of leases.
 //!
-//! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a
-//! later primary would expire the renewed lease too early. Concurrent renewals share one entry.
+//! The first renewal after a checkpoint clears the checkpoint through the log before the response is sent.
+//! Otherwise a later primary would expire the renewed lease too early. Concurrent renewals share one entry.
 //!
 //! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does
 //! not count against leases, because no client could renew one ([`Config::longest_gap`]). If another member
-//! has become the leader meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal
-//! may be waiting for a long entry to be applied ([`Lessor::record_backlog`]). A primary whose threads are
-//! blocked skips its ticks, and so counts as paused.
+//! has become the leader meanwhile, that member's deadlines apply. A lease also does not expire while its
+//! renewal may be waiting for a long entry to be applied ([`Lessor::record_backlog`]). A primary whose
+//! threads are blocked misses its periodic calls of the lessor, and so counts as paused.
 //!
 //! ```text
 //!   ttl 900 s                       state in the log         a new primary gives it
 //!   t=0    grant                    ttl 900                  900 s
 //!   t=300  checkpoint 600           ttl 900, left 600        600 s
 //!   t=350  renew: clear, then done  ttl 900                  900 s
-//!   t=370  hand-over                ttl 900, left 880        880 s
+//!   t=370  leader transfer          ttl 900, left 880        880 s
 //! ```
 //!
 //! # Deadlines

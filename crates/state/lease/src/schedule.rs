@@ -47,7 +47,8 @@ impl Schedule {
         self.heap.pop().map(|Reverse(slot)| slot)
     }
 
-    /// Removes stale slots, for which `alive` is false, once there are more of them than valid ones.
+    /// Removes stale slots, for which `alive` is false, once they outnumber the `live_count` valid slots by
+    /// more than [`SLACK`].
     pub(crate) fn sweep(&mut self, live_count: usize, mut alive: impl FnMut(&Slot) -> bool) {
         if self.heap.len() > 2 * live_count + SLACK {
             self.heap.retain(|Reverse(slot)| alive(slot));

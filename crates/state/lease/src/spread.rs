@@ -8,7 +8,7 @@ use std::time::Duration;
 /// with less time to live get the earlier seconds.
 pub(crate) struct DeadlineSpread {
     max_per_second: usize,
-    /// For each time to live, the next free position for a lease that has it.
+    /// For each time to live, the second in which the next lease with that time to live will expire.
     places: BTreeMap<Duration, Place>,
 }
 
@@ -48,8 +48,8 @@ impl DeadlineSpread {
         Self { max_per_second, places }
     }
 
-    /// Returns how long from now a lease with `time` to live expires. That is `time`, or later if that second
-    /// is full.
+    /// Assigns a second to one lease whose time to live is `time`, and returns the delay from now until the
+    /// lease expires. The delay is `time`, or longer if `max_per_second` leases already take that second.
     pub(crate) fn place(&mut self, time: Duration) -> Duration {
         let Some(place) = self.places.get_mut(&time) else { return time };
         let second = place.second;

@@ -1,9 +1,10 @@
 //! Decides whether the old files that a member's conversions have kept can be deleted.
 //!
-//! They can if the member's present database is readable from end to end. The check takes no lock, so the
-//! member may run. redb and bbolt both keep the pages of their last commit until the next commit, which
-//! changes the beginning of the file. So a read error proves damage if the beginning has stayed the same. If
-//! it changes during every attempt, a busy member is using the database.
+//! The old files can be deleted if the member's present database is readable from end to end. The check takes
+//! no lock, so the member may run. redb and bbolt both keep the pages of their last commit until the next
+//! commit, which changes the beginning of the file. So a read error proves damage if the beginning has stayed
+//! the same. If the beginning changes during every attempt, a running member is writing the database, which
+//! then counts as readable.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,15 +15,17 @@ use datadir::{DataDir, FileSystem as _, Local};
 use crate::error::Error;
 use crate::etcd;
 
+/// The maximum number of attempts to read the database.
 const ATTEMPTS: usize = 3;
 
-/// These bytes contain redb's header, and both meta pages of bbolt at any page size.
+/// The length of the file's beginning that is compared. It contains redb's header, and both meta pages of
+/// bbolt at any page size.
 const BEGINNING: u64 = 128 << 10;
 
 /// The directories with the old files of conversions, for [`DataDir::remove_converted`].
 ///
 /// # Errors
-/// There are old files, and they may hold the last readable database.
+/// Fails if the old files may hold the last readable copy of the data.
 pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
     // Completes an interrupted conversion first.
     dirs.recover()?;
@@ -37,9 +40,13 @@ pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
     };
     // A start that finds no database creates an empty one before it fails, and that is no replacement for the
     // old files.
-    let is_new = !has_data(dirs) && kept.iter().any(|old| has_data(&dirs.with_member(old.clone())));
-    let usable =
-        usable.and(if is_new { Err("the member's database has no data".to_owned()) } else { Ok(()) });
+    let only_old_has_data =
+        !has_data(dirs) && kept.iter().any(|old| has_data(&dirs.with_member(old.clone())));
+    let usable = usable.and(if only_old_has_data {
+        Err("the member's database has no data".to_owned())
+    } else {
+        Ok(())
+    });
     let refusal = |why| {
         let advice = "Nothing was deleted. Restore or replace the member first";
         Error::refused(

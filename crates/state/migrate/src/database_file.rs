@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::etcd::DatabaseInfo;
 use crate::log;
 
-/// The maximum number of links to follow, as in the kernel.
+/// The maximum number of symbolic links to follow, as in the kernel.
 const LINKS: usize = 40;
 
 /// Checks that a member's database lacks no entry of the member's log, which is beside the database or in
@@ -26,8 +26,10 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         (None, Some(member)) => member.join("wal"),
         (None, None) => return Ok(()),
     };
+    // The advice for restoring without this check: a copy outside of the member's directory is accepted.
     let copy = format!("copy the database with `cp {} copy.db` and restore the copy", tty::shell::path(file));
-    // Only the WAL and the file system of this value are used, so its root does not matter.
+    // `file` is passed as the data directory only as a placeholder: `dirs` is used only for its WAL directory
+    // and its file system.
     let dirs = DataDir::new(file, Some(&log));
     if !dirs.has_wal() {
         let why = format!(
@@ -95,8 +97,8 @@ pub(crate) fn member_of(file: &Path) -> Option<PathBuf> {
     names(file).iter().find_map(owning_member)
 }
 
-/// The absolute paths of a file: the given one, the one with the links in its directory resolved, and those
-/// of each file that it links to.
+/// All absolute paths under which a file is reached. The chain of symbolic links from `file` is followed, and
+/// each path in it is listed twice: with the links in its parent directory resolved, and as it is.
 fn names(file: &Path) -> Vec<PathBuf> {
     let mut names = Vec::new();
     let mut next = Some(file.to_owned());

@@ -19,9 +19,9 @@ use crate::progress::{Phase, Progress, ProgressReader};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
     hash: u32,
-    /// The number of rows and entries.
+    /// The number of key-value pairs: the rows of the history, and the entries of [`TABLES`].
     pub(crate) pairs: u64,
-    /// The size of those rows in Cairn's store.
+    /// The size of those pairs in Cairn's store, with each counted as a row of the history.
     pub(crate) bytes: u64,
 }
 

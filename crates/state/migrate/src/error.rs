@@ -14,7 +14,7 @@ pub enum Error {
     Io(&'static str, PathBuf, io::Error),
     /// Another process uses the directory.
     InUse(PathBuf),
-    /// The files cannot be converted: the path, the reason, and what to do.
+    /// The files at this path cannot be converted. The text has the reason, and what to do.
     Refused(PathBuf, String),
     /// The log cannot be read or written.
     Wal(wal::WalError),
@@ -95,7 +95,8 @@ impl std::error::Error for Error {}
 fn hint(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            // The path itself may be in a directory that cannot be read.
+            // The path may be in a directory that cannot be read, so the message names the path or its
+            // nearest ancestor whose owner can be determined.
             let found = path.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
             let Some((path, metadata)) = found else { return String::new() };
             format!(

@@ -43,7 +43,8 @@ pub(crate) struct EtcdMember {
     pub(crate) hard_state: HardState,
     /// The entries after the last one in the database.
     pub(crate) entries: Vec<Entry>,
-    /// The last entries that the database already has, for followers that are a little behind.
+    /// The last entries that are already applied to the database. They stay in the log for followers that are
+    /// a little behind.
     pub(crate) recent: RecentEntries,
     /// The keys of the v2 API after all entries.
     pub(crate) v2_keys: KeySet,
@@ -88,11 +89,11 @@ impl EtcdMember {
             Error::refused(dirs.root(), why)
         })?;
         recovered.entries.iter().for_each(|entry| v2_keys.follow(entry));
-        // The database has the term only from etcd 3.5 on. Otherwise it comes from the WAL, or from the
-        // replay.
+        // The database has the term of its last entry only from etcd 3.5 on. Otherwise the term comes from
+        // the WAL, or from the replay.
         let logged = reader.read(index, index, 0)?.map(|(term, _)| term);
-        let known = recent.as_ref().map(RecentEntries::last_term);
-        let term = (info.term > 0).then_some(Term(info.term)).or(logged).or(known);
+        let replayed = recent.as_ref().map(RecentEntries::last_term);
+        let term = (info.term > 0).then_some(Term(info.term)).or(logged).or(replayed);
         let Some(term) = term else {
             let why = format!(
                 "the database is at Raft index {index}, but neither the database nor the WAL records the \
@@ -119,8 +120,8 @@ impl EtcdMember {
     }
 
     /// Checks that Cairn can apply all entries after the database's last one, and replaces the configuration
-    /// changes that etcd would reject. When Cairn applies them, no etcd member may be left to query about the
-    /// outcome.
+    /// changes that etcd would reject. This is decided now, because by the time Cairn applies those changes,
+    /// there may be no etcd member left that it could ask for their outcome.
     fn correct_entries(
         &mut self,
         wal_dir: &Path,
@@ -242,8 +243,9 @@ pub(crate) struct RecentEntries {
 }
 
 impl RecentEntries {
-    /// The maximum number of entries (etcd's) and of bytes.
+    /// The most entries that are kept, as in etcd.
     const ENTRIES: usize = 5_000;
+    /// The most bytes of entries that are kept.
     const BYTES: usize = 32 << 20;
 
     fn after(index: Index, term: Term) -> RecentEntries {
@@ -251,9 +253,10 @@ impl RecentEntries {
     }
 
     fn push(&mut self, entry: Entry, is_undecided: bool) {
-        // A v2 request or an undecided configuration change is dropped with all entries before it, so that a
-        // follower that needs it gets a snapshot instead. The follower may run a release that stops at a v2
-        // request, or find no etcd member to query about the outcome of the change.
+        // A configuration change is *undecided* if etcd may have rejected it for its limit of learners. Such
+        // a change, or a v2 request, is dropped with all entries before it, so that a follower that needs it
+        // gets a snapshot instead. The follower may run a release that stops at a v2 request, or find no etcd
+        // member to query about the outcome of the change.
         if is_undecided || apply::is_v2(&entry) {
             *self = RecentEntries::after(entry.index, entry.term);
             return;
@@ -272,8 +275,9 @@ impl RecentEntries {
     }
 }
 
-/// The members and the v2 keys after the entry `at`, and the end of the log up to there, if the log begins
-/// early enough.
+/// Replays the log from etcd's newest `.snap` file up to the entry `at`. Returns the members and the v2 keys
+/// after that entry, and the last entries up to it. Those entries are `None` if the log begins too late for a
+/// replay.
 fn replay(
     dirs: &DataDir,
     log: &LogReader,
@@ -285,8 +289,8 @@ fn replay(
     let mut recent = RecentEntries::after(meta.index, meta.term);
     while done < at {
         let Some((_, entries)) = log.read(done, at, PART)?.filter(|(_, entries)| !entries.is_empty()) else {
-            // The log begins later. Only etcd 3.6 and later has no snapshot then, and its database has all
-            // members.
+            // The log begins after `done`, so no `.snap` file reaches its start. That happens only with etcd
+            // 3.6 and later, whose database has all members.
             return Ok((stored.membership(), v2_keys, None));
         };
         for entry in entries {

@@ -1,8 +1,9 @@
 //! Detects what an operator has done with a runbook for etcd, which treats `member/snap` and `member/wal` as
 //! the whole member.
 //!
-//! Cairn's database and state files are beside those two folders. But a member that such scripts may manage
-//! has a hard link to its database at `snap/db`, so a start can see what a runbook has done:
+//! Cairn's database and state files are outside those two folders, so a runbook does not touch them. But a
+//! member that may be managed by runbooks has a hard link to its database at `snap/db`, so a start can see
+//! what a runbook has done:
 //!
 //! | `snap/db` | the WAL | the start |
 //! |---|---|---|
@@ -35,7 +36,8 @@ pub enum EtcdFolders {
 }
 
 impl EtcdFolders {
-    /// Examines a directory with this state and these data.
+    /// Examines the data directory `dir`. `state` is the content of its state file, and `data` is the kind of
+    /// data that the start has found in it.
     ///
     /// # Errors
     /// The disk has failed, or another process uses the WAL.
@@ -67,14 +69,17 @@ fn is_wal_of_copy(dir: &DataDir, state: &MemberState) -> Result<bool, Error> {
         // The database with the higher index wins, since it may have a raised revision, which no entry of the
         // WAL repeats.
         (LogMatch::Same, LogMatch::Same) => copy_index > own_index,
-        // If comparing the requests decides nothing, the operator's copy wins, as it would with etcd.
+        // A `LogMatch` compares the last request of a database with that of the WAL. Here the member's own
+        // database is not proven to match, and the copy is not proven to differ. So the operator's copy wins,
+        // as it would with etcd.
         (LogMatch::Unknown | LogMatch::Different, _) => !planted::is("copied-database-ignored"),
     })
 }
 
-/// As [`match_with_wal`], for the database at `snap/db`. That database also differs if the WAL continues from
-/// a snapshot that it lacks, or if it was just restored, and the WAL is not of that restore. `has_new_wal` is
-/// true if the member's own database is intact, and shows that the WAL was replaced too.
+/// As [`match_with_wal`], for the database at `snap/db`. That copy also counts as different in two more
+/// cases: the WAL continues from a snapshot that the copy lacks, or the copy was just restored but the WAL is
+/// not from that restore. `has_new_wal` is true if the member's own database is intact, and shows that the
+/// WAL was replaced too.
 fn match_of_copy(dir: &DataDir, state: &MemberState, has_new_wal: bool) -> Result<(LogMatch, u64), Error> {
     let (found, index) = match_with_wal(dir, &dir.etcd_database())?;
     if found != LogMatch::Unknown {
@@ -83,8 +88,9 @@ fn match_of_copy(dir: &DataDir, state: &MemberState, has_new_wal: bool) -> Resul
     let Some(log) = read_log_after(dir, index)?.filter(|log| log.install.is_none()) else {
         return Ok((LogMatch::Different, index));
     };
-    // A restore writes a random *log ID* into the metadata of its WAL. A WAL with such an ID counts as that
-    // of the copy, unless it may be the member's own, used WAL.
+    // A restore writes a random *log ID* into the metadata of its WAL. A WAL with such an ID counts as the
+    // copy's WAL, with one exception: it has the member's own log ID, has entries, and is not known to be
+    // replaced.
     let is_wal_of_restore = log_id::of(&log.metadata)
         .is_some_and(|id| has_new_wal || log.entries.is_empty() || Some(id) != state.identity.log_id);
     let is_mixed = !is_wal_of_restore
@@ -120,8 +126,8 @@ fn read_log_after(dir: &DataDir, index: u64) -> Result<Option<wal::Recovered>, E
     }
 }
 
-/// True if `snap/db` is a database of etcd, and the member's own WAL is gone: either removed, as for a
-/// snapshot in that place, or replaced by the WAL of that database.
+/// True if `snap/db` is a database of etcd, and the member's own WAL is gone: either removed, as when an
+/// operator puts an etcd snapshot at `snap/db`, or replaced by the WAL of that etcd database.
 fn has_replacing_etcd(dir: &DataDir) -> Result<bool, Error> {
     let Ok(etcd) = DatabaseInfo::read(dir, &dir.etcd_database()) else { return Ok(false) };
     if etcd.is_unused() {
@@ -143,7 +149,8 @@ pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
     let _lock = dir.lock()?;
     // As in a repair, an empty directory replaces the old one, which is kept.
     let staged = dir.stage(Replacement::Repair(time.to_owned()))?;
-    // A replica's first snapshot and a restore need a directory without any file.
+    // The staged directory's state is reset too, because a replica's first snapshot and a restore need a
+    // directory without any file.
     staged.dir().replace_state(|_| MemberState::default())?;
     Ok(staged.commit()?.member)
 }
@@ -152,7 +159,7 @@ pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
 /// database is kept, if there was one. A copy of etcd is then ready for its conversion.
 ///
 /// # Errors
-/// The disk has failed. Another call continues.
+/// The disk has failed. Calling this function again resumes the work.
 pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
     let _lock = dir.lock()?;
     let kept = dir.database_exists()?.then(|| dir.set_database_aside(time)).transpose()?;

@@ -25,13 +25,14 @@ const HANDED_OVER: &str = "this member cannot be exported: a promoted replica ha
     after an export both clusters would accept writes. Export a member of the new cluster. Nothing has been \
     changed";
 
-/// The operator's overrides for an export. A cluster without a quorum needs them, since it cannot commit
-/// these changes itself.
+/// The changes that the operator allows an export to make: lifting a fence, and compacting history. Normally
+/// the cluster commits such a change before the export, but a cluster without a quorum cannot.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Overrides {
-    /// Export a fenced member, unless its cluster has handed over.
+    /// Export the member although its cluster is *fenced*: it refuses writes while a replica is promoted to
+    /// replace it. This has no effect once the cluster has handed over to that replica.
     pub lift_fence: bool,
-    /// Compact kept history, although the member has peers.
+    /// Drop the compacted history that `--keep-history` has retained, although the cluster has other members.
     pub compact: bool,
 }
 
@@ -46,9 +47,9 @@ pub struct Exported {
     pub at: (Index, Term),
     /// The number of entries in the log after the database's last one.
     pub pending_entries: usize,
-    /// The cluster version. An older etcd does not start.
+    /// The cluster version. An etcd that is older than this version does not start on the exported directory.
     pub version: Option<String>,
-    /// The path of Cairn's files.
+    /// The path at which the member's files in Cairn's format are kept after the export.
     pub kept: PathBuf,
 }
 
@@ -88,8 +89,8 @@ pub fn export(
     Ok(Exported { kept: dirs.member().to_owned(), ..exported })
 }
 
-/// Converts a stopped member for etcd, and keeps Cairn's files within it. After an interruption, another call
-/// completes it and returns the same result.
+/// Converts a stopped member for etcd, and keeps Cairn's files inside the converted directory. After an
+/// interruption, another call completes the conversion and returns the same result.
 ///
 /// # Errors
 /// The member is running or damaged. It is unchanged.
@@ -170,8 +171,9 @@ fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result
              --revert`; without a quorum, add --lift-fence. Nothing has been changed",
             fence.map(|fence| fence.name).unwrap_or_default()
         ),
-        // Peers that still run Cairn would have another compacted revision, and would raise compaction floors
-        // that etcd ignores.
+        // The export would compact only this member, so peers that still run Cairn would have another
+        // compacted revision. They would also record clients' compactions as *floors*, which only hide
+        // history, and which etcd ignores.
         _ if compacts && !is_alone && !overrides.compact => {
             "this member cannot be exported: its cluster keeps history that clients have compacted, and etcd \
              would serve that history. Follow 'Switch it off' in docs/tenants.md. Without a quorum, stop all \

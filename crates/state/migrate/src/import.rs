@@ -1,9 +1,9 @@
 //! The conversion from etcd to Cairn.
 //!
-//! etcd's log is ahead of its database, and the two meet at the database's consistent index. The store is
-//! filled from the database, and the new log begins a little before that index, so that the usual replay
-//! applies the rest. Up to etcd 3.5 the database has no reliable member list, so the members are replayed
-//! from the log, starting at etcd's last v2 snapshot.
+//! etcd's database contains the log's entries up to its consistent index, and the log may have later ones.
+//! Cairn's store is filled from the database, and the new log begins a little before that index, so that the
+//! usual replay applies the rest. Up to etcd 3.5 the database has no reliable member list, so the members are
+//! replayed from the log, starting at etcd's last v2 snapshot.
 
 use std::path::PathBuf;
 
@@ -41,7 +41,7 @@ pub struct Converted {
     pub pending_entries: usize,
     /// The hash of the history, which equals that of `etcdctl endpoint hashkv` at the same revision.
     pub hash: HashKv,
-    /// The path of etcd's files.
+    /// The directory in which etcd's original files are kept.
     pub kept: PathBuf,
 }
 
@@ -72,6 +72,7 @@ pub fn convert_from_etcd(
     }
     let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
 
+    // A digest of etcd's database, with which the converted store is compared below.
     let found = Digest::read(dirs, &etcd.database, &mut progress)?;
 
     let staged = dirs.stage(Replacement::ToCairn)?;
@@ -86,7 +87,8 @@ pub fn convert_from_etcd(
                 },
             )?;
         // The new log also has the last entries that the database contains, for followers that are a little
-        // behind.
+        // behind. `etcd.recent.after` is the index and term of the entry before them, and `etcd.at` is the
+        // index and term of the database's last entry.
         let (index, term) = etcd.recent.after;
         let entries = etcd.recent.entries.iter().chain(&etcd.entries);
         let begin = SnapshotMeta { index, term, ..meta };
@@ -140,18 +142,21 @@ fn without_wal(dirs: &DataDir) -> Error {
     Error::refused(dirs.wal(), why)
 }
 
-/// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the initial entries, since
-/// the first leader has term 2, and yet its database has what only a leader can write. These entries equal
-/// those of the cluster that the snapshot is from. So without an origin the directory would pass for a
-/// rolled-back disk, and that cluster's log would be applied on top of its data.
+/// True for a directory as `etcdutl snapshot restore` leaves it. Its log has only the initial entries of term
+/// 1, so it has never had a leader. Yet its database has keys or a cluster version, which only a leader can
+/// write.
+///
+/// Such a member needs an origin, because its initial entries equal those of the cluster that the snapshot is
+/// from. Without one, the directory would pass for a rolled-back disk of that cluster, whose log would then
+/// be applied on top of the restored data.
 fn is_restored(etcd: &EtcdMember, revision: i64) -> bool {
     etcd.at.1 == Term(1) && etcd.entries.is_empty() && (revision > 1 || etcd.version.is_some())
 }
 
 /// Refuses `--wal-dir` if the database belongs to the WAL in `member/wal` instead. A restore without that
 /// flag leaves its WAL there, and the entries in `--wal-dir` would be applied on top of the restored data. A
-/// WAL that is merely left over from before the flag is accepted: it begins like the other WAL, or ends
-/// before the database.
+/// WAL in `member/wal` is tolerated if it is merely left over from before `--wal-dir` was set. Such a WAL is
+/// a prefix of the WAL in `--wal-dir`, or ends before the database's consistent index.
 fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
     // The same member, with its WAL in the default place.
     let default = dirs.with_member(dirs.member().to_owned());
@@ -165,7 +170,8 @@ fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
     let (Ok((_, own)), Ok((_, other))) = (log::read(&default, end), log::read(dirs, end)) else {
         return Ok(());
     };
-    // The WAL in `--wal-dir` continues the one in the default place.
+    // `own` is the WAL in the default place, and `other` is the WAL in `--wal-dir`. Both have the entries
+    // after the database's index, and in `install` any received snapshot beyond that index.
     let continues_own = !own.entries.is_empty() && other.entries.starts_with(&own.entries);
     if own.install == other.install && (own.entries == other.entries || continues_own) {
         return Ok(());

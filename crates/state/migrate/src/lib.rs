@@ -4,18 +4,20 @@
 //! must also remember its vote, and the entries that it has acknowledged. A backup does not contain them, so
 //! a restored member would have to leave its cluster and join again.
 //!
-//! **Idea.** etcd and Cairn use the same WAL format. So the state after one entry is converted, and the log
-//! after that entry is kept. The normal start applies the rest.
+//! **Idea.** etcd and Cairn use the same WAL format. So only the state as of one log entry is converted, and
+//! the log after that entry is kept. The normal start applies the rest.
 //!
 //! | | etcd | Cairn |
 //! |---|---|---|
 //! | state | `member/snap/db`, a bbolt database | `member/cairn.redb` |
 //! | members | that database from 3.6 on; before, the v2 store in `member/snap/*.snap` and the log | in the state |
 //! | log | `member/wal`, or `--wal-dir` | the same directory and format |
-//! The crate also writes restored members, and rescues a database whose WAL is lost. The new directory is
-//! *staged* while it is built, and *committed* by the exchange. The *origin* of a restored member is a digest
-//! of its first state, by which members recognize that they were restored alike. `planted::is` guards a
-//! deliberate bug that only test builds can enable.
+//!
+//! The crate also writes the data directories of restored members, and rescues a database whose WAL is lost.
+//! A new directory is *staged* while it is built, and *committed* when it is exchanged with the old one (step
+//! 3 below). The *origin* of a restored member is a digest of its first state, by which members recognize
+//! that they were restored to the same state. `planted::is` guards a deliberate bug that only test builds can
+//! enable.
 //!
 //! # The steps
 //!

@@ -12,7 +12,8 @@ use wal::{Disk, DiskFile, Guard, Recovered, Wal, WalError};
 
 use crate::error::Error;
 
-/// The size of the entries between two syncs, which bounds the memory for them.
+/// The bytes of entries that are appended between two syncs. The WAL buffers entries until a sync, so this
+/// bounds its memory.
 const BATCH: usize = 8 << 20;
 
 /// Reads the log of a member after the entry `from`, without changing a file: a torn tail is skipped, not
@@ -43,7 +44,7 @@ pub(crate) fn write<'a>(
     // A batch is smaller than the reserve, so one check for each batch keeps the disk from filling up.
     let check_room = || fs.check_reserve(dir).map_err(Error::io("write", dir));
     check_room()?;
-    // The commit index on disk may be older than the state.
+    // The old log's commit index may be lower than the index of the state, so it is raised to that index.
     let hard_state = HardState { commit: hard_state.commit.max(meta.index), ..*hard_state };
     if meta.index > Index(0) {
         // The record that the log continues after a snapshot of this state.
@@ -60,6 +61,8 @@ pub(crate) fn write<'a>(
         }
     }
     wal.append(Some(&hard_state), &[])?;
+    // etcd may continue this log, and repairs a torn tail by truncating the file. This records that a shorter
+    // last segment is allowed.
     wal.allow_truncation()?;
     if !planted::is("converted-wal-unsynced") {
         wal.sync()?;
@@ -67,7 +70,8 @@ pub(crate) fn write<'a>(
     check_room()
 }
 
-/// A disk that discards the writes with which opening a WAL repairs it. The WAL does not read them back.
+/// A disk that discards writes. `Wal::open` writes to repair a damaged WAL, but never reads those writes
+/// back, so it still works on this disk.
 struct ReadOnlyDisk(Arc<dyn Disk>);
 
 impl Disk for ReadOnlyDisk {

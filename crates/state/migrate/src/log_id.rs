@@ -1,19 +1,20 @@
 //! Recognizes a WAL that does not belong to a restored data directory.
 //!
-//! With `--wal-dir` a member's log is not in its data directory. A restore that replaces only that directory
-//! would be followed by the old log, whose entries a start would apply to the restored data. Member and
-//! cluster have the same IDs in both, and a restored database has applied no request by which
-//! [`apply::LogMatch`] could distinguish the logs. So a restored log has a random number in its metadata,
-//! where etcd ignores it, and the data directory records that number.
+//! With `--wal-dir` a member's log is not in its data directory. If a restore replaces only the data
+//! directory, the old log remains, and a start would apply its entries to the restored data. The usual checks
+//! miss this: the old and the restored log have the same member ID and cluster ID, and [`apply::LogMatch`]
+//! looks for the last applied request in the log, but a restored database has applied none. So a restored log
+//! has a random number in its metadata, where etcd ignores it, and the data directory records that number.
 
 use datadir::{DataDir, Fact};
 use prost::Message;
 
 use crate::error::Error;
 
-/// The number of equal hexadecimal digits from which the directory's number counts as a damaged copy of the
-/// WAL's. The directory's file has no checksum, but the WAL has one. Two random numbers agree in this many of
-/// their 16 digits once in 400,000 times.
+/// If the directory's number and the WAL's number differ, but agree in at least this many hexadecimal digits,
+/// the directory's number counts as a damaged copy of the WAL's. The damage is attributed to the directory
+/// because its file has no checksum, while the WAL has one. Two random numbers agree in this many of their 16
+/// digits once in 400,000 times.
 const RELATED_DIGITS: usize = 8;
 
 /// What a restore adds to the metadata of a log.

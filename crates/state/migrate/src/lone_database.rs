@@ -1,7 +1,7 @@
 //! `--force-new-cluster` on a `member/snap/db` without a WAL.
 //!
-//! Some runbooks for etcd restore a snapshot by copying it there. Without the WAL the member has no identity,
-//! so the result is that of `snapshot restore` for a single member.
+//! Some runbooks for etcd restore a snapshot by copying it to `member/snap/db`. Without the WAL the member
+//! has no identity, so the result is that of `snapshot restore` for a single member.
 
 use std::slice;
 
@@ -23,10 +23,11 @@ pub struct InitialMember {
     pub cluster_id: u64,
 }
 
-/// Converts etcd's database to the first state of a new cluster, and keeps the file.
+/// Converts etcd's database to the first state of a new cluster. The old member directory, with that
+/// database, is kept inside the new one.
 ///
 /// # Errors
-/// The database is damaged or in use. It is unchanged.
+/// The database is damaged or in use. After an error, the database is unchanged.
 pub fn convert_lone_database(
     dirs: &DataDir,
     initial_member: &InitialMember,
@@ -35,7 +36,8 @@ pub fn convert_lone_database(
     let database = dirs.etcd_database();
     let fs = dirs.file_system();
     let _lock = (dirs.lock()?, etcd::lock(dirs, &database)?);
-    // A snapshot ends with a SHA-256, which its size shows. A raw database has none.
+    // A saved snapshot ends with a SHA-256 checksum, and a raw database does not. `digest::is_present` tells
+    // the two apart by the file's size.
     let kind = fs.resolve(&database).and_then(|file| fs.kind(&file));
     if matches!(kind.map_err(Error::io("read the size of", &database))?, Kind::File(size) if digest::is_present(size))
     {
@@ -63,7 +65,7 @@ pub fn convert_lone_database(
     // Some disk space must stay free for the member's first writes.
     fs.check_reserve(new.wal()).map_err(Error::io("write", new.wal()))?;
     // Scripts for etcd expect the database at `snap/db`, so it gets a hard link there. A failure is ignored
-    // here. The start that follows retries, and reports it.
+    // here, because the member's start that follows tries again, and reports its own failure.
     let _ = new.create_db_hard_link();
     let kept = staged.commit()?.member;
     Ok(Converted { member_id, cluster_id, index, pending_entries: 0, hash, kept })

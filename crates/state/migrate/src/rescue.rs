@@ -29,12 +29,15 @@ pub struct Rescued {
 /// Writes the state of a `cairn.redb` into the empty directory `scratch`. The database is only read.
 ///
 /// # Errors
-/// The database is damaged, its member runs, or an intact WAL beside it or in `wal_dir` has later writes.
+/// The database is damaged, its member is still running, or the member's WAL is intact and has later writes.
+/// The WAL is looked for in `wal_dir` if that is given, and otherwise beside the database.
 pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result<Rescued, Error> {
+    // If the file belongs to a member's directory, that directory is locked, which fails while the member
+    // runs.
     let member = member_of(database).map(|member| DataDir::new(database, None).with_member(member));
     let _lock = member.as_ref().map(DataDir::lock).transpose()?;
-    // The database is copied first, because redb writes to a file that it opens. The original may be the only
-    // copy, and on a failing disk.
+    // The database is copied first, because redb writes to a file that it opens. The original must stay
+    // untouched: it may hold the only remaining data, and its disk may be failing.
     let copy = scratch.join("cairn.redb");
     let mut original = File::open(database).map_err(Error::io("open", database))?;
     let length = original.metadata().map_err(Error::io("read the size of", database))?.len();
@@ -51,6 +54,7 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
     })?;
     fs::remove_file(&copy).map_err(Error::io("remove", &copy))?;
 
+    // A rescue is refused if an intact WAL has data that the database lacks. `lacking` describes that data.
     if let Some(wal) = wal_dir.or(member.as_ref().map(DataDir::wal))
         && let Ok((_, recovered)) = log::read(&DataDir::new(database, Some(wal)), index)
         && let Some(lacks) = lacking(&recovered, wal)

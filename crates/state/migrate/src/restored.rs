@@ -27,8 +27,8 @@ pub struct RestoredMember {
 /// Writes a restored member into the empty directory `new`, and returns its state. `load` fills the new
 /// database, and opens it as a start would.
 ///
-/// The new WAL records that the database has everything up to the entries of the initial members. So a member
-/// that is added later is sent a snapshot.
+/// The new WAL has no entries, only a snapshot record that covers the entries which add the initial members.
+/// So a member that is added later cannot catch up from the log, and is sent a snapshot.
 ///
 /// # Errors
 /// `load` or the disk has failed.
@@ -61,8 +61,9 @@ pub fn write_restored<E: From<Error>>(
     Ok(shared)
 }
 
-/// The origin of the member `id`, whose state was just restored: a digest of that state. Members with the
-/// same IDs would accept each other's entries whatever their data, unless they compare their origins.
+/// The origin of the member `id`, whose state was just restored: a digest of that state. Members that were
+/// restored from different states can still have matching member and cluster IDs. They compare their origins,
+/// because they would otherwise accept each other's entries.
 pub(crate) fn origin_of(shared: &Shared, id: u64) -> Result<Origin, Error> {
     Ok(Origin {
         state: Some(backup::state_digest(shared).map_err(Failure::Store)?),

@@ -18,11 +18,11 @@ const KEYS: &str = "/1";
 pub(crate) struct KeySet(BTreeSet<String>);
 
 impl KeySet {
-    /// The keys in the JSON of a v2 snapshot, which is valid.
+    /// The keys in the JSON of a v2 snapshot. `json` must be valid JSON.
     pub(crate) fn of_snapshot(json: &[u8]) -> KeySet {
         let Ok(store) = serde_json::from_slice::<Value>(json) else {
             // The JSON is valid, so the parser's depth limit was exceeded, which only directories of clients
-            // can cause.
+            // can cause. The placeholder key `/` reports that clients have stored something.
             return KeySet(BTreeSet::from(["/".to_owned()]));
         };
         let mut keys = BTreeSet::new();
@@ -48,7 +48,7 @@ impl KeySet {
         };
         let Some(request) = request else { return };
         let path = match request.method() {
-            // etcd names the key by a counter of its store.
+            // etcd names a posted key by a counter that is not tracked here, so `*` stands for that name.
             "POST" => format!("{}/*", request.path()),
             _ => request.path().to_owned(),
         };

@@ -18,7 +18,7 @@ use crate::query::RangeQuery;
 use crate::record::{self, Header, Record};
 use crate::select::{Pick, Stored};
 
-/// The bytes of a value that a rank holds.
+/// The most bytes of a value that a rank holds.
 const RANK_BYTES: usize = 23;
 
 /// The sort key of a value relative to a pivot. If two ranks differ, they compare as their values do.
@@ -27,8 +27,9 @@ struct Rank {
     /// Negative if the value is less than the pivot, 0 if equal, and positive if greater. The longer the
     /// prefix that the value shares with the pivot, the closer to 0.
     distance: i64,
-    /// The bytes after the common prefix, padded with zeros, and their number.
+    /// The first bytes of the value after the common prefix, padded with zeros.
     next: [u8; RANK_BYTES],
+    /// The number of bytes in `next`, without the padding.
     length: u8,
 }
 
@@ -85,8 +86,8 @@ impl Fetch<'_> {
         let more = items.len() > query.max_records();
         let sorted: Vec<Stored> = items.iter().take(query.max_records()).map(|item| item.1).collect();
         drop(items);
-        // Without `keys_only`, the caller reads the records later. With it, they are copied here without
-        // values.
+        // Without `keys_only`, the result only names the records, and the caller reads them later. With
+        // `keys_only`, each record's `Header`, which is the record without its value, is copied here.
         if !query.keys_only {
             return Ok((Pick::Stored(sorted.into()), more));
         }

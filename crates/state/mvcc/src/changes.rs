@@ -35,8 +35,8 @@ impl Store {
         revisions: RangeInclusive<i64>,
         visit: &mut dyn FnMut(Change<'_>),
     ) -> Result<(), ReadError> {
-        // The revisions and the view are read under one lock, so that a later compaction removes nothing from
-        // the view.
+        // The current revision, the compact revision and the view are taken under one lock, so that a later
+        // compaction removes nothing from the view.
         let (current, compact_revision, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, self.shared.backend.view()?)

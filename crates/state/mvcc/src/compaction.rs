@@ -64,8 +64,8 @@ pub struct Progress {
 pub enum ProgressState {
     /// Everything that was scheduled is compacted.
     Done,
-    /// More steps are needed. If this step removed no rows, the backend may not yet have sealed (closed for
-    /// flushing) the write batch that scheduled the compaction.
+    /// More steps are needed. A step may remove no rows, for example while the backend has not yet sealed
+    /// (closed for flushing) the write batch that scheduled the compaction.
     More,
 }
 
@@ -74,8 +74,8 @@ pub(crate) struct Sweep {
     /// The last revision up to which all rows were removed; -1 for none.
     finished: i64,
     running: Option<RunningCompaction>,
-    /// Whether a compaction above `finished` began before a restart. If so, some rows may be gone, and the
-    /// hash of that compaction can no longer be computed.
+    /// Whether a compaction above `finished` began before a restart. If so, some rows may be gone, so the
+    /// hash of the history that precedes that compaction can no longer be computed.
     interrupted: bool,
 }
 
@@ -135,8 +135,9 @@ impl Sweep {
 
 impl Writer {
     /// Makes every revision below `revision` unreadable at once. [`Store::compact_step`] removes the rows
-    /// later, once the caller has written the returned marker and the backend has sealed its batch. Otherwise
-    /// a crash could lose the marker but keep the removals.
+    /// later, once the caller has written the returned marker and the backend has sealed (closed for
+    /// flushing) the write batch with that marker. If rows were removed earlier, a crash could lose the
+    /// marker but keep the removals.
     ///
     /// # Errors
     /// When `revision` is not above the last compacted one, or is above the current one.
@@ -264,12 +265,13 @@ impl RunningCompaction {
     }
 }
 
-/// Removes versions of the keys in one leaf. Returns the first key that may be in the next leaf.
+/// Removes the dead versions below `before` from the index leaf at the key `from`, for a compaction to
+/// `target`. Returns the key at which the walk continues, or `None` after the last leaf.
 fn remove_from_index(shared: &Shared, from: &[u8], target: i64, before: Revision) -> Option<Vec<u8>> {
     let state = shared.state.upgradable_read();
-    let mut wanted = false;
-    let next = state.index.visit_leaf(from, |history| wanted |= history.is_compactable(target, before));
-    if !wanted {
+    let mut has_dead = false;
+    let next = state.index.visit_leaf(from, |history| has_dead |= history.is_compactable(target, before));
+    if !has_dead {
         RwLockUpgradableReadGuard::unlock_fair(state);
         return next;
     }
@@ -291,7 +293,8 @@ impl Window {
         Window { rows: Vec::new(), before: Revision::MAX, removed: 0 }
     }
 
-    /// Adds dead rows, in ascending order. If there are too many, the newest are left to the next window.
+    /// Adds the dead rows of one key, which `dead` yields in ascending order. If the window overflows, its
+    /// newest rows are left to the next window.
     fn add(&mut self, dead: impl Iterator<Item = Revision>) {
         for revision in dead {
             if revision >= self.before {

@@ -61,6 +61,8 @@ impl Store {
         if matches!(query.range, KeyRange::Key(_) | KeyRange::Empty) {
             return Cost::default();
         }
+        // While a commit is in progress, the index may already have versions of the next revision, so even
+        // the current revision counts as past.
         let (sizes, is_past) = {
             let state = self.shared.state.read();
             (
@@ -78,10 +80,11 @@ impl Store {
             return Cost { keys: counted, ..Cost::default() };
         }
         let existing = matching.unwrap_or(if is_past { versions } else { live });
-        // `wanted` keys are examined for the result, and `walked` adds the deleted keys between them.
-        // `listed` records are returned. A sort with a limit buffers up to twice as many, which is `sorted`.
-        let wanted = query.keys_to_visit().min(existing);
-        let walked = wanted.saturating_mul(KEYS_PER_LEAF).min(wanted + versions - live);
+        // `examined` is the number of keys that are considered for the result, and `walked` adds the deleted
+        // keys between them. `listed` records are returned. A sort with a limit buffers up to twice as many,
+        // which is `sorted`.
+        let examined = query.keys_to_visit().min(existing);
+        let walked = examined.saturating_mul(KEYS_PER_LEAF).min(examined + versions - live);
         let listed = query.max_records().min(existing);
         let sorted = listed.saturating_mul(2).min(existing);
         // `read` is the time for reading values, expressed as a number of visited keys.

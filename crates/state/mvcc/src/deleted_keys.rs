@@ -23,8 +23,8 @@ use crate::revision::Revision;
 /// A block is closed as soon as its records reach this many bytes.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// How many blocks are cached after they were read from the index. This many readers can each be at a
-/// different block.
+/// How many blocks are cached after they were read from the index. So up to this many readers can be at
+/// different blocks without evicting each other's block.
 const CACHED_BLOCKS: usize = 32;
 
 /// The source from which dropped blocks are read again: a snapshot of the index from before, during or after
@@ -91,8 +91,9 @@ pub(crate) struct DeletedKeys {
     /// The end offset of each record, as if all records were in one buffer.
     ends: Vec<u32>,
     blocks: Vec<Block>,
-    /// The records that are not in a block yet. `last_key` is the key that was pushed last.
+    /// The records that are not in a block yet.
     open: Vec<u8>,
+    /// The key that was pushed last.
     last_key: Vec<u8>,
     /// The total length of the blocks that are in memory.
     kept: usize,
@@ -128,7 +129,7 @@ impl DeletedKeys {
         is_complete
     }
 
-    /// Moves the pending records into a new block, which makes them readable.
+    /// Moves the records in `open` into a new block, which makes them readable.
     pub(crate) fn close_block(&mut self) {
         let positions = self.blocks.last().map_or(0, |last| last.positions.end)..self.count();
         if positions.is_empty() {
@@ -160,7 +161,7 @@ impl DeletedKeys {
         }
     }
 
-    /// The length of the records before a position.
+    /// The total length in bytes of the records before the position `at`.
     pub(crate) fn bytes_before(&self, at: usize) -> usize {
         at.checked_sub(1).map_or(0, |last| self.ends[last] as usize)
     }

@@ -37,7 +37,7 @@ impl Deletions {
         self.within.len()
     }
 
-    /// The length of their stored records, in bytes.
+    /// The total length of the stored records of these deletions, in bytes.
     pub fn bytes(&self) -> usize {
         self.rows.bytes_before(self.within.end) - self.rows.bytes_before(self.within.start)
     }
@@ -82,8 +82,9 @@ impl Deletions {
 
     /// The length of [`Event::record`] at a position.
     pub(crate) fn record_len(&self, at: usize) -> usize {
-        let revision = Header { mod_revision: self.revision(at).main, ..Header::default() };
-        self.row_len(at) + record::encoded_len(&revision, &[])
+        // The event's record has the `mod_revision` in addition to the key.
+        let header = Header { mod_revision: self.revision(at).main, ..Header::default() };
+        self.row_len(at) + record::encoded_len(&header, &[])
     }
 
     pub(crate) fn slice(&self, part: Range<usize>) -> Deletions {
@@ -107,8 +108,10 @@ impl Deletions {
 pub(crate) struct Packer(DeletedKeys);
 
 impl Packer {
-    /// Adds a deletion. If it does not continue the collected run, that run is first appended to `events`. If
-    /// the key completes a block, returns the collected keys, so that the caller can free the block.
+    /// Adds a deletion. If it does not continue the collected run, that run is first appended to `events`.
+    /// [`DeletedKeys`] stores keys in blocks, and can read a dropped block again from the index. If this key
+    /// completes a block, the collected keys are returned, so that the caller can drop that block from
+    /// memory.
     pub(crate) fn push(&mut self, key: &[u8], at: Revision, events: &mut Events) -> Option<&mut DeletedKeys> {
         if !self.0.is_continued_by(key, at) {
             self.finish(events);
@@ -117,7 +120,8 @@ impl Packer {
         self.0.push(key).then_some(&mut self.0)
     }
 
-    /// Appends the collected deletions to `events`.
+    /// Appends the collected deletions to `events`. `push_span` turns fewer than [`MIN_PACKED`] into single
+    /// events.
     pub(crate) fn finish(&mut self, events: &mut Events) {
         if self.0.count() == 0 {
             return;

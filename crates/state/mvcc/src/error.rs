@@ -1,4 +1,4 @@
-//! Errors of reading.
+//! The errors with which a read of the store fails.
 
 use std::fmt;
 

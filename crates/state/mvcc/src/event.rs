@@ -38,7 +38,8 @@ impl Event {
         Event::of(&Version::tombstone(at, length), key.len(), record::encode(&header, &[]))
     }
 
-    /// The event of a version. `record` begins with the field of a key of `key_len` bytes.
+    /// The event of a version. `record` must begin with the protobuf field that holds the key, and the key is
+    /// `key_len` bytes long.
     pub(crate) fn of(version: &Version, key_len: usize, record: Bytes) -> Event {
         let end = record::key_field_len(key_len);
         Event {

@@ -1,4 +1,4 @@
-//! A sequence of events in which long deletions stay packed.
+//! A sequence of events in which long runs of deletions stay packed.
 //!
 //! A long run of deletions is *packed*: one [`Deletions`] value represents all of it. All other events are
 //! *listed*, each as an [`Event`].
@@ -126,8 +126,8 @@ impl Events {
         self.listed.push(event);
     }
 
-    /// Appends a span. A short slice of packed deletions is copied, so that it does not keep all their keys
-    /// in memory.
+    /// Appends a span. A short slice of packed deletions is converted to listed events, because the slice
+    /// would keep the keys of the whole run in memory.
     pub fn push_span(&mut self, span: Span<'_>) {
         match span {
             Span::One(event) => self.push(event.clone()),
@@ -157,8 +157,8 @@ impl Events {
 
     fn locate(&self, mut at: usize) -> Location<'_> {
         for (before, deletions) in &self.packed {
-            // `at` no longer counts the earlier packed deletions, so it compares with a number of listed
-            // events.
+            // `before` is the number of listed events before this run. The earlier runs have been subtracted
+            // from `at`, so the two numbers are comparable.
             match at.checked_sub(*before) {
                 None => break,
                 Some(within) if within < deletions.count() => return Location::Packed(deletions, within),

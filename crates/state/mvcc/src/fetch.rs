@@ -12,7 +12,7 @@ use crate::record_cache::RecordCache;
 use crate::revision::Revision;
 use crate::select::Stored;
 
-/// Fetches the records that a selection picked.
+/// Fetches the records of a selection. A [`Stored`] is the revision and the length of one selected record.
 pub(crate) struct Fetch<'a> {
     view: View,
     /// The uncommitted changes of the transaction that reads, if any.
@@ -60,8 +60,9 @@ impl<'a> Fetch<'a> {
                 None => stored.push((revision, place)),
             }
         }
-        // Buffered records are copied too: otherwise a client that reads slowly would keep the allocation
-        // of each one alive.
+        // All records are copied into a few large buffers. That includes the records that are still in the
+        // backend's write buffer: if they were shared instead, a client that reads slowly would keep the
+        // allocation of each one alive.
         let mut chunks = Chunks::default();
         self.visit(stored, |place, found| found.read().map(|bytes| records[place].0 = chunks.copy(bytes)))?;
         Ok(records)
@@ -81,7 +82,8 @@ impl<'a> Fetch<'a> {
             max_other_rows = stored.len() * ROWS_PER_LOOKUP;
         }
         let keys: Vec<_> = stored.iter().map(|(revision, _)| revision.to_row_key()).collect();
-        // `read_each` returns how many of the keys it found, so the row at that position, if any, is missing.
+        // `read_each` returns how many keys it found before the first missing one. So if `found` is less than
+        // the number of keys, the row of `stored[found]` is missing.
         let found = self.view.read_each(&keys, max_other_rows, |at, found| take(stored[at].1, found))?;
         stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }

@@ -62,9 +62,10 @@ impl Store {
     /// removes up to 3.5.15 and keeps in later versions. So the hash does not depend on the progress of the
     /// physical compaction.
     ///
-    /// As in etcd, a compacted revision has the hash that was taken before its compaction, which later
-    /// compactions do not change. Only the ten latest since the start are kept. Also as in etcd, that hash
-    /// can differ from the one before the compaction was scheduled: see [`HashKv::is_ambiguous`].
+    /// If `revision` was the target of a compaction, the result is the hash that was saved just before that
+    /// compaction removed rows, as in etcd. Later compactions do not change it. Only the ten latest such
+    /// hashes since the process started are saved. Also as in etcd, a saved hash can differ from the hash of
+    /// the same revision before the compaction was scheduled: see [`HashKv::is_ambiguous`].
     ///
     /// # Errors
     /// [`ReadError::Future`], [`ReadError::Compacted`] or [`ReadError::Storage`].
@@ -104,8 +105,9 @@ impl Store {
     /// that execute the same compactions get the same hashes, whatever their current revision. It reads no
     /// long values.
     ///
-    /// `None` if no compaction is scheduled, one has begun already, or one was interrupted by a restart. A
-    /// compaction to revision 0 has no hash, since that number means the current revision.
+    /// Returns `None` if no compaction is scheduled, or if the scheduled one is hashed already, has begun to
+    /// remove rows, or was interrupted by a restart. A compaction to revision 0 has no hash, since in a
+    /// request for a hash 0 means the current revision.
     ///
     /// # Errors
     /// When the store fails.
@@ -181,7 +183,7 @@ impl Snapshot {
         // etcd treats the bump row as the latest version of the empty key, so no compaction removes it.
         let bump = self.bump.filter(|bump| bump.main <= at);
         let (has_keys, mut kept) =
-            kept(&self.index, self.current, at, compact, leaves_rows || bump.is_some());
+            covered_old_rows(&self.index, self.current, at, compact, leaves_rows || bump.is_some());
         if let Some(bump) = bump.filter(|bump| bump.main <= compact) {
             let place = kept.partition_point(|kept| *kept < bump);
             kept.insert(place, bump);
@@ -227,11 +229,18 @@ fn hash_rows(
 }
 
 /// Returns whether any key exists at `at`, and the rows at or below `compact` that the hash covers, in
-/// ascending order. For a store that was never compacted, returns false and no rows.
+/// ascending order. A store that was never compacted has no such rows; its keys are not visited, and the flag
+/// is false.
 ///
 /// The covered rows are those visible at `at`. If no key exists at `at` and `leaves_rows` is false, etcd
 /// instead hashes all rows that its last compaction kept, which are those visible at `compact`.
-fn kept(index: &Index, current: i64, at: i64, compact: i64, leaves_rows: bool) -> (bool, Vec<Revision>) {
+fn covered_old_rows(
+    index: &Index,
+    current: i64,
+    at: i64,
+    compact: i64,
+    leaves_rows: bool,
+) -> (bool, Vec<Revision>) {
     if compact < 0 {
         return (false, Vec::new());
     }

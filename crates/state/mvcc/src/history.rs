@@ -59,7 +59,8 @@ impl Version {
         Version { create, version, lease, ..Version::tombstone(at, length) }
     }
 
-    /// The version in a stored put with this header and a record of `length` bytes.
+    /// As [`Version::put`], for a put that was read from a stored row. Fails if the header is invalid, or
+    /// does not match the row's revision `at`.
     pub(crate) fn from_row(at: Revision, header: &Header<'_>, length: usize) -> Result<Version, Malformed> {
         if header.version <= 0 || header.key.is_empty() || header.mod_revision != at.main {
             return Err(Malformed);
@@ -118,7 +119,8 @@ pub(crate) struct KeyHistory {
     older: Option<Arc<Older>>,
 }
 
-/// The versions before the latest, in ascending order: first the full chunks, then the tail.
+/// The versions before the latest, in ascending order: first the immutable chunks (`full`), then the `tail`,
+/// which has the newest versions and still grows.
 #[derive(Clone, Debug)]
 enum Older {
     /// A single older version, stored without a second allocation. The case is common, since every deleted
@@ -220,12 +222,13 @@ impl KeyHistory {
         self.versions().map(Version::revision).take_while(move |revision| *revision < keep)
     }
 
-    /// The first revision that no compaction at `at` removes.
+    /// The revision from which on a compaction at `at` keeps all versions.
     fn first_kept(&self, at: i64) -> Revision {
         match self.last_until(at) {
             None => Revision::default(),
             Some(last) if is_removable(last, at) => last.revision().next(),
-            // One transaction may put a key and delete it, or delete it and put it.
+            // One transaction may change a key more than once, and all changes at `at` must stay. So the kept
+            // versions begin at sub revision 0.
             Some(last) if last.main == at => Revision::new(at, 0),
             Some(last) => last.revision(),
         }
@@ -241,7 +244,8 @@ impl KeyHistory {
     }
 
     /// Removes the [dead](Self::dead) versions before the revision `before`, and returns them so that they
-    /// are freed without a lock.
+    /// are freed without a lock. `at` is the revision of the compaction, and `before` limits how much of it
+    /// this call performs.
     ///
     /// The versions are not visited one by one, so a key with a million versions holds the lock hardly longer
     /// than a key with two.
@@ -258,7 +262,7 @@ impl KeyHistory {
         (VersionsLeft::Something, Removed { _versions: removed })
     }
 
-    /// The versions that no compaction at `at` removes, oldest first.
+    /// The versions that a compaction at `at` keeps, oldest first.
     pub(crate) fn kept(&self, at: i64) -> impl DoubleEndedIterator<Item = &Version> {
         let keep = self.first_kept(at);
         self.versions().filter(move |version| version.revision() >= keep)

@@ -33,8 +33,8 @@
 //! - `revision`, `record`, `event`: the key of a row, its contents, and a change as watchers receive it.
 //!   `events` is a sequence of changes, in which long `deletions` are packed.
 //! - `history` holds the versions of one key, `index` is the ordered map of all keys: a copy-on-write B-tree
-//!   with counts. Snapshots of it are free, so ranges are walked without a lock, and counting a range at the
-//!   present walks no keys.
+//!   with counts. A snapshot of the index copies nothing, so ranges are walked without a lock. Counting a
+//!   range at the current revision walks no keys.
 //! - `write`: a transaction keeps its changes apart (`overlay`) and installs them before it publishes the
 //!   revision. `read`, `select` and `fetch` execute a `query`: they first choose versions by the index alone,
 //!   then read their records into few large buffers (`chunks`). A `list` reads them on demand through `rows`,
@@ -51,9 +51,9 @@
 //!
 //! Invariants:
 //!
-//! - *Consistent snapshots.* A reader takes its revision, a snapshot of the index and one of the rows under
-//!   one lock. Rows are inserted before they are in the index and removed after the compaction was published,
-//!   so every version in the index has its row.
+//! - *Consistent snapshots.* A reader takes its revision, a snapshot of the index and a view of the rows
+//!   under one lock. Rows are inserted before they are in the index and removed after the compaction was
+//!   published, so every version in the index has its row.
 //! - *One writer.* [`Writer`] is not cloned. Only compaction also changes the index, and it removes nothing
 //!   that a permitted read can see.
 //! - *Ordered removal.* The rows of a key are removed oldest first. A crash in between never leaves a deleted

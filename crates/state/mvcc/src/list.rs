@@ -112,8 +112,8 @@ impl RecordList {
     }
 
     /// Whether reading all records at once is much faster than reading them in parts of `bytes` bytes. That
-    /// is the case if the records are short, and their revisions are dense enough for one scan as a whole,
-    /// but too scattered for a scan within one part.
+    /// is the case if the records are short, and the revisions of the whole list are dense enough to be read
+    /// in one sequential scan, while the revisions of the first part alone are too scattered for a scan.
     pub fn is_faster_at_once(&self, bytes: usize) -> bool {
         let List::Stored(stored, _) = &self.0 else { return false };
         let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
@@ -129,6 +129,8 @@ impl RecordList {
     pub fn read(&self, part: Range<usize>) -> Result<Records, ReadError> {
         match &self.0 {
             List::InMemory(records) => Ok(records[part].to_vec()),
+            // The first `fetch` prepares a reader, here without a transaction's uncommitted changes. The
+            // second reads the records.
             List::Stored(stored, rows) => rows.fetch(None)?.fetch(&stored[part]),
             List::Keys(keys) => Ok(keys.read(part)),
         }
@@ -169,8 +171,8 @@ impl RecordList {
             }
             return Ok(());
         }
-        // `begins` has the offset in `out` of each record that has its space. `changed` is the revision of a
-        // row whose length differs from the index's, which is reported as a missing row.
+        // `begins` has the offset in `out` of each record for which space has been made so far. `changed` is
+        // the revision of a row whose length differs from the index's, which is reported as a missing row.
         let mut begins: Vec<usize> = Vec::with_capacity(stored.len());
         let mut changed = None;
         let places = stored.iter().map(Stored::revision).zip(0..).collect();

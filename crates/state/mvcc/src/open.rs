@@ -43,7 +43,9 @@ const MIN_ROWS_FOR_THREADS: u64 = 20_000;
 /// their number of rows.
 const PIECES_PER_THREAD: usize = 8;
 
-/// Rebuilds the state from the rows in `view` and the markers in the table `meta`.
+/// Rebuilds the state from the rows in `view` and the compaction markers, which `meta` reads from the table
+/// of that name. The markers are the revisions of the last scheduled and the last finished compaction. The
+/// returned [`Sweep`] tracks the removal of compacted rows from the disk.
 pub(crate) fn rebuild(
     view: &View,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
@@ -53,8 +55,8 @@ pub(crate) fn rebuild(
         if view.approximate_rows()? < MIN_ROWS_FOR_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
     let mut pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
-    // Corruption that one thread finds makes the other threads fail too. It is sorted first, so that it is
-    // the error that is returned.
+    // Corruption that one thread finds makes the other threads fail too. The corruption error is sorted to
+    // the front, so that it is the one that is returned.
     pieces.sort_by_key(|piece| !matches!(piece, Err(ReadError::Storage(backend::Error::Corrupt(_)))));
     let pieces = pieces.into_iter().collect::<Result<Vec<Piece>, ReadError>>()?;
 
@@ -192,9 +194,9 @@ fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
     };
     let mut key: Vec<u8> = Vec::new();
     let mut history: Option<KeyHistory> = None;
-    runs::merge(runs, |of, version| {
+    runs::merge(runs, |next_key, version| {
         if let Some(history) = &mut history
-            && key == of
+            && key == next_key
         {
             history.push(version);
             return;
@@ -203,7 +205,7 @@ fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
             finish_key(&key, history);
         }
         key.clear();
-        key.extend_from_slice(of);
+        key.extend_from_slice(next_key);
     });
     if let Some(history) = history {
         finish_key(&key, history);

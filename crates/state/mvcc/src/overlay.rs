@@ -57,7 +57,7 @@ impl Overlay {
         }
     }
 
-    /// The last change of a key.
+    /// The last change of a key, whether that is a listed event or a packed deletion.
     pub(crate) fn latest(&self, key: &[u8]) -> Option<Cow<'_, Event>> {
         let listed = match self.last.is_empty() {
             true => self.changes.listed().iter().rev().find(|event| event.key == key),
@@ -85,7 +85,7 @@ impl Overlay {
             found = listed.iter().filter(|e| range.contains(&e.key)).collect();
             // The newest change of each key sorts first, and is the one that `dedup_by` keeps.
             found.sort_by(|a, b| a.key.cmp(&b.key).then(b.revision.cmp(&a.revision)));
-            found.dedup_by(|later, first| later.key == first.key);
+            found.dedup_by(|older, newest| older.key == newest.key);
         } else {
             let bounds = (Bound::Included(range.start()), range.end());
             found = self.last.range::<[u8], _>(bounds).map(|(_, &at)| &listed[at]).collect();

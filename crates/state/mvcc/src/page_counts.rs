@@ -1,10 +1,10 @@
 //! Caches the `count` of paginated range requests.
 //!
 //! Each page reports the number of keys from its first key to the end of the range, at the revision of the
-//! first page. Counting at a past revision visits every node that has changed since, so under concurrent
-//! writes the cost of a paginated list would be quadratic in its length. But a count at a past revision never
-//! changes. So a page's count is derived from the previous page's count, by counting only the keys between
-//! the starts of the two pages.
+//! first page. Counting at a past revision visits every node of the index that has changed since, so under
+//! concurrent writes the cost of a paginated list would be quadratic in its length. But a count at a past
+//! revision never changes. So a page's count is derived from the previous page's count, by counting only the
+//! keys between the starts of the two pages.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,7 @@ use crate::index::Index;
 /// How many paginated lists are cached at once.
 const MAX_CACHED_LISTS: usize = 64;
 
-/// The counts of ranges with a longer start or end are not remembered.
+/// A page is not cached if the start or the end of its range has more bytes than this.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
 /// The last page of each recent list, the newest first.
@@ -36,8 +36,8 @@ struct Page {
 }
 
 impl PageCounts {
-    /// The number of keys in the range of a page of `limit` keys, at a revision that is complete and not
-    /// compacted.
+    /// The number of keys in all of `range` at the revision `at`, which must be completely written and not
+    /// compacted. `limit` is the request's page size, which only decides which cached page is replaced.
     pub(crate) fn count(&self, index: &Index, range: &KeyRange, at: i64, limit: usize) -> u64 {
         let count = |range: &KeyRange| index.count(range, at, usize::MAX).expect("there is no budget");
         let (start, end) = match range {
@@ -59,7 +59,7 @@ impl PageCounts {
             None => (count(range), 0),
         };
         if start.len() <= MAX_KEY_BYTES {
-            // Slices would keep the whole request in memory.
+            // The keys are copied, because they are slices of the request and would keep all of it in memory.
             let start = Bytes::copy_from_slice(start);
             let end = end.map(|end| Bytes::copy_from_slice(end));
             // A cached page is replaced only if this page continues it. A page more than `limit` keys away
@@ -73,8 +73,8 @@ impl PageCounts {
         total
     }
 
-    /// Among the cached pages with the same revision and range end, returns the last that starts at or before
-    /// `start`, or else the first.
+    /// Among the cached pages with the same revision and range end, returns the one that starts closest to
+    /// `start` without starting after it. If all start after `start`, returns the one with the lowest start.
     fn nearest(&self, at: i64, start: &Bytes, end: Option<&Bytes>) -> Option<Page> {
         let pages = self.0.lock();
         let same = pages.iter().filter(|page| page.at == at && page.end.as_ref() == end);

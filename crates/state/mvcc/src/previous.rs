@@ -24,7 +24,8 @@ use crate::store::Store;
 const MAX_AT_ONCE: usize = 8_192;
 const PART: usize = 512;
 
-/// How many parts are cached after their lookup. This many readers can each be at a different part.
+/// How many parts are cached after their lookup. Watchers share a [`PreviousRecords`], and this many can each
+/// read a different part without evicting another's.
 const CACHED_PARTS: usize = 32;
 
 /// The previous records of a sequence of events, read on demand. An event has no previous record if it
@@ -67,7 +68,8 @@ impl Store {
         let oldest = state.compact.max(1);
         let all = 0..events.len();
         let rows = state.row_handles.rows();
-        // A few lookups under the lock cost less than a snapshot, which makes the next write copy nodes.
+        // A few lookups under the lock cost less than a snapshot of the index, which makes the next write
+        // copy nodes of the copy-on-write tree.
         if events.len() <= MAX_KEYS_UNDER_LOCK {
             return PreviousRecords(Lookup::All(find(&state.index, oldest, events, all, rows)));
         }
@@ -99,12 +101,13 @@ fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, ro
             }
             Span::One(event) => add(index.get(&event.key), event.revision.main),
             Span::Packed(deletions) => {
-                // A walk is much faster than a lookup for each key, as long as few other keys lie between
-                // them.
+                // The deleted keys are in ascending order. One walk through the index is much faster than a
+                // lookup for each of them, as long as few other keys lie between the deleted keys.
                 let main = deletions.revision(0).main;
                 let count = deletions.count();
                 let mut next = 0;
-                // How many unrelated keys the walk may still pass before it gives way to lookups.
+                // How many unrelated keys the walk may still pass before it stops. The remaining deleted keys
+                // are then looked up one by one.
                 let mut others = count;
                 let mut next_key = deletions.key(0);
                 index.walk(&KeyRange::From(next_key.clone()), |key, history| {

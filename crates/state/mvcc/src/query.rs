@@ -9,7 +9,8 @@ use crate::record::Record;
 /// The records of a result.
 pub type Records = Vec<Record>;
 
-/// A range query. The fields have the meaning of those in etcd's `RangeRequest`; a filter of 0 is none.
+/// A range query. The fields have the meaning of those in etcd's `RangeRequest`; a revision filter of 0 is
+/// turned off.
 #[derive(Clone, Debug)]
 pub struct RangeQuery {
     /// The keys to read.
@@ -85,8 +86,8 @@ impl RangeQuery {
             || self.max_create_revision != 0
     }
 
-    /// The most live keys that the query must visit. In key order and without filters, that is the limit plus
-    /// one, which shows whether more keys follow. Otherwise it is unbounded.
+    /// The most live keys that the query must visit. With a limit, sorted by key and without filters, that is
+    /// the limit plus one: the extra key shows whether more keys follow. Otherwise it is unbounded.
     pub fn keys_to_visit(&self) -> usize {
         match usize::try_from(self.limit) {
             Ok(limit) if limit > 0 && self.target() == SortTarget::Key && !self.has_filters() => {

@@ -12,9 +12,9 @@ use crate::revision::Revision;
 /// The approximate number of rows that a scan reads in the time of one lookup.
 const ROWS_PER_LOOKUP: u64 = 4;
 
-/// The cost of visiting a changed key, where an unchanged key costs 1. The walk visits unchanged keys that
-/// share a leaf with a changed key.
-const UNCHANGED_PER_KEY: usize = 16;
+/// The cost of visiting a changed key, where an unchanged key costs 1. The walk through the index skips
+/// unchanged nodes, but still visits the unchanged keys that share a leaf with a changed key.
+const CHANGED_KEY_COST: usize = 16;
 
 /// The rows of some consecutive revisions that change certain keys.
 pub(crate) struct RareChanges {
@@ -38,24 +38,26 @@ impl RareChanges {
     ) -> Option<RareChanges> {
         // The number of versions inside `ranges`.
         let versions_inside: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
-        // A scan wastes at most the versions outside `ranges`. If these are few, the index wins only for a
-        // small number of changes, so the limits are tighter.
-        let (keys, max_rows) = match index.versions().saturating_sub(versions_inside) {
+        // `others` is the number of versions outside `ranges`, which is the most rows that a scan reads
+        // needlessly. If looking up all versions inside costs no more than scanning all rows, the search may
+        // use the whole budget. Otherwise the index is faster only for few changes, so the limits are
+        // tighter.
+        let (max_changed_keys, max_rows) = match index.versions().saturating_sub(versions_inside) {
             others if versions_inside * ROWS_PER_LOOKUP <= versions_inside + others => (budget, usize::MAX),
             others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),
         };
-        // The search gives up after `keys` changed keys, or with more than `max_rows` rows.
+        // The search gives up after `max_changed_keys` changed keys, or with more than `max_rows` rows.
         let mut changes = RareChanges { rows: Vec::new(), next: to + 1 };
         let mut cost = 0;
         let is_too_much = |cost, changes: &RareChanges| {
-            cost > keys.saturating_mul(UNCHANGED_PER_KEY) || changes.rows.len() > max_rows
+            cost > max_changed_keys.saturating_mul(CHANGED_KEY_COST) || changes.rows.len() > max_rows
         };
         for range in ranges {
             index.walk_changed(range, from - 1, |_, history| {
                 if history.latest().main < from {
                     cost += 1;
                 } else {
-                    cost += UNCHANGED_PER_KEY;
+                    cost += CHANGED_KEY_COST;
                     changes.add(history.since(from), budget);
                 }
                 if is_too_much(cost, &changes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -70,8 +72,8 @@ impl RareChanges {
         Some(changes)
     }
 
-    /// Adds ascending versions. Whenever there are twice `budget` rows, the later half is left to the next
-    /// call.
+    /// Adds the rows of ascending versions. Whenever there are more than twice `budget` rows, the later half
+    /// is dropped and `next` is lowered, which leaves those rows to the next call of [`RareChanges::find`].
     fn add<'a>(&mut self, versions: impl Iterator<Item = &'a Version>, budget: usize) {
         for version in versions {
             if version.main >= self.next {

@@ -114,6 +114,7 @@ impl Shared {
         let records = match pick {
             Pick::Records(records) => records,
             Pick::Keys(keys) => keys.read(0..keys.lengths.len()),
+            // The first `fetch` returns a reader of the rows and the overlay; the second reads the records.
             Pick::Stored(stored) => rows.fetch(overlay)?.fetch(&stored)?,
         };
         Ok(RangeResult { revision, records, count, more })
@@ -144,6 +145,8 @@ impl Shared {
     ) -> Result<(i64, Selection, Rows), ReadError> {
         let state = self.state.read();
         let (current, at) = state.revisions(query.revision, overlay)?;
+        // The second argument of `select` is its *budget*: it returns `None` if it would have to visit more
+        // keys.
         let found = match Source::new(&state.index, current, at, overlay).select(query, MAX_KEYS_UNDER_LOCK) {
             Some(selection) => IndexMatches::Selection(selection),
             None => IndexMatches::Snapshot(state.index.clone(), Arc::clone(&state.page_counts)),

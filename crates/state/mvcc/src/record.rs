@@ -24,7 +24,7 @@ mod tag {
 pub struct Record(pub Bytes);
 
 impl Record {
-    /// The message; its key and value slice this record.
+    /// Decodes the record. The key and the value of the result share the record's buffer.
     ///
     /// # Panics
     /// When the bytes are not an encoded `KeyValue`. The store checks its rows when it is opened, so this is
@@ -128,13 +128,14 @@ pub(crate) fn encoded_len(header: &Header<'_>, value: &[u8]) -> usize {
         + number(header.lease)
 }
 
-/// The length of the key field, which is all that a tombstone's row holds. Its event also holds the revision.
+/// The encoded length of the key field. A tombstone's row holds only this field, whereas the event of the
+/// deletion also holds the revision.
 pub(crate) fn key_field_len(key_len: usize) -> usize {
     1 + encoded_len_varint(key_len as u64) + key_len
 }
 
-/// Writes the fields in the order of their numbers without zero and empty ones, as every protobuf library
-/// does.
+/// Writes the fields in the order of their field numbers, and omits those that are zero or empty, as every
+/// protobuf library does.
 fn put_record(out: &mut impl bytes::BufMut, header: &Header<'_>, value: &[u8]) {
     put_bytes(out, tag::KEY, header.key);
     put_number(out, tag::CREATE_REVISION, header.create_revision);

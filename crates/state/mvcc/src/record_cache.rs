@@ -4,8 +4,9 @@
 //! compaction has to invalidate anything. Only a snapshot of another member replaces the cache, together with
 //! the index.
 //!
-//! The cache is direct-mapped: each revision has one fixed slot in one shard. When a shard exceeds its bytes,
-//! the CLOCK algorithm evicts the records that were not read since its hand last passed them.
+//! The cache is direct-mapped: each revision has one fixed slot in one shard. When a shard exceeds its share
+//! of the capacity, the CLOCK algorithm evicts the records that were not read since its hand last passed
+//! them.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,7 +19,8 @@ const SHARDS: usize = 64;
 /// The cache has one slot per this many bytes of capacity.
 const BYTES_PER_SLOT: usize = 256;
 
-/// The longest record that is cached. For longer records, copying costs more than the lookup in the backend.
+/// The longest record that is cached. For a longer record, the copy costs more than the backend lookup that
+/// the cache would save.
 pub(crate) const MAX_RECORD: usize = 4 << 10;
 
 #[derive(Default)]

@@ -44,8 +44,9 @@ const EVENT_BYTES: usize = 2 * size_of::<Event>() + 32;
 const PACKED_BYTES: usize = 8;
 
 impl Store {
-    /// Returns the events from revision `from` up to and including `to` or the current one, but not more than
-    /// `max_bytes` of records, rounded up to a whole revision. The rest begins at [`PastEvents::next`].
+    /// Returns the events whose keys pass `filter`, from revision `from` up to and including `to` or the
+    /// current revision, whichever is lower. It reads no more than `max_bytes` of records, rounded up to a
+    /// whole revision. The rest begins at [`PastEvents::next`].
     ///
     /// # Errors
     /// [`ReadError::Compacted`] when `from` is below the compacted revision;
@@ -76,8 +77,8 @@ impl Store {
     }
 
     /// As [`Store::short_history`] for the keys of `ranges`, but finds their changes by the index and reads
-    /// no other row. `None` if that is slower than reading all rows, or more than about `budget` keys have
-    /// changed.
+    /// no other row. This suits keys that change rarely. Returns `None` if it would be slower than reading
+    /// all rows, or if more than about `budget` keys have changed.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -126,7 +127,8 @@ impl Store {
             // A malformed row is reported when it is read.
             if Header::parse(head).is_ok_and(|header| filter(header.key)) {
                 deletions = if tombstone { deletions + 1 } else { 0 };
-                // Short records are copied when they are encoded, except for packed deletions.
+                // A record below 4 KiB is copied when its event is encoded, so it counts twice. A packed
+                // deletion is not copied.
                 let copies = if deletions <= MIN_PACKED && length < 4 << 10 { 2 } else { 1 };
                 cost.memory +=
                     copies * length + if deletions > MIN_PACKED { PACKED_BYTES } else { EVENT_BYTES };
@@ -189,11 +191,13 @@ struct Piece {
     deletions: Packer,
     /// The shared buffers into which the records are copied.
     chunks: Chunks,
+    /// The bytes of the records of the collected events.
     bytes: usize,
+    /// The number of rows that were visited.
     rows: usize,
-    /// The bytes of all rows that were read, whether or not they passed the filter. `bytes` counts only the
-    /// records of the events.
+    /// The bytes of all records that were read, whether or not they passed the filter.
     read: usize,
+    /// No new revision is begun once `bytes` has reached this limit.
     max_bytes: usize,
     /// The memory that the events need so far. If it exceeds `max_memory`, the revision that is being read is
     /// dropped.

@@ -1,8 +1,8 @@
 //! The handles through which a selection reads its rows, also after a compaction has removed them.
 //!
 //! A selection holds no [`View`] between two reads, because a view keeps buffered rows and freed pages alive.
-//! Only a compaction or the installation of a snapshot can remove its rows, and both first save a view for
-//! the selections that exist ([`RowHandles::retain_view`]).
+//! Only a compaction or the installation of a snapshot can remove a selection's rows, and both first save a
+//! view for the selections that exist ([`RowHandles::retain_view`]).
 //!
 //! Every get clones a handle. A reference count that all threads change would limit the rate of gets on many
 //! cores, so each thread clones a handle of its own.
@@ -19,13 +19,14 @@ use crate::overlay::Overlay;
 use crate::record_cache::RecordCache;
 use crate::revision::Revision;
 
-/// The number of handles. Further threads share them.
+/// The number of handles. If there are more threads than this, some threads share a handle.
 const HANDLES: usize = 128;
 
 /// What all selections between two compactions read from.
 struct RowSource {
     backend: Backend,
-    /// The rows as they were before the next compaction or snapshot installation. Empty until that happens.
+    /// `None` while this source is the current one. When a compaction or a snapshot installation replaces the
+    /// source, it saves a view here with the rows from just before that change.
     retained: RwLock<Option<View>>,
     record_cache: Arc<RecordCache>,
 }
@@ -42,7 +43,8 @@ impl Rows {
     /// Prepares to read records. `overlay` has the uncommitted changes of the reading transaction.
     pub(crate) fn fetch<'a>(&'a self, overlay: Option<&'a Overlay>) -> Result<Fetch<'a>, ReadError> {
         let source = &self.0.0;
-        // The lock keeps a compaction from starting between the check and the view.
+        // The lock is held so that no compaction can start after `retained` is found to be `None` and before
+        // the backend's view is taken.
         let retained = source.retained.read();
         let view = match &*retained {
             Some(view) => view.clone(),
@@ -51,7 +53,7 @@ impl Rows {
         Ok(Fetch::new(view, overlay, &source.record_cache))
     }
 
-    /// Passes the record at a revision to `take` if the cache of records has it, and returns whether it has.
+    /// Passes the record at a revision to `take` if the record is cached, and returns whether it was cached.
     /// This needs no view.
     pub(crate) fn visit_cached(&self, at: Revision, take: impl FnOnce(&[u8])) -> Result<bool, ReadError> {
         let source = &self.0.0;

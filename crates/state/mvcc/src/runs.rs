@@ -1,8 +1,9 @@
 //! Sorts rows by key, in less memory than the index that is built from them.
 //!
-//! Rows are read by revision. Each batch is sorted and kept as a [`Run`]: keys in order, each without the
-//! prefix that it shares with the previous one, and numbers as varints, some 25 bytes a row. [`merge`] then
-//! merges all runs, and frees each chunk of a run once it is read, while the index grows.
+//! Rows are read in the order of their revisions, in batches. Each batch is sorted by key and kept as a
+//! [`Run`]. A run omits the prefix that a key shares with the previous key, and stores numbers as varints, so
+//! that a row needs some 25 bytes. [`merge`] then merges all runs, and frees each chunk of a run once it is
+//! read, while the index grows.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -120,7 +121,8 @@ impl Run {
         let shared = shared(before, key);
         let most = key.len() - shared + ROW_BYTES;
         if self.chunks.last().is_none_or(|chunk| chunk.len() + most > chunk.capacity()) {
-            // A long key would leave much of a shared chunk unused.
+            // `most` bounds the encoded size of this row. A long row gets a chunk of just that size, because
+            // long rows would leave much of a regular chunk unused.
             self.chunks.push(Vec::with_capacity(if most < CHUNK / 8 { CHUNK } else { most }));
         }
         let chunk = self.chunks.last_mut().expect("one was pushed");

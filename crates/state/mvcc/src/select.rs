@@ -21,7 +21,8 @@ use crate::record::{self, Header, Record};
 use crate::revision::Revision;
 use crate::top_k::TopK;
 
-/// The keys at one revision: the index, and the changes of the transaction that reads.
+/// The keys at one revision. If a write transaction is the reader, `overlay` has its own changes, which are
+/// not in the index yet.
 pub(crate) struct Source<'a> {
     index: &'a Index,
     overlay: Option<&'a Overlay>,
@@ -29,7 +30,8 @@ pub(crate) struct Source<'a> {
     at: i64,
 }
 
-/// Budgets count keys, but [`Index::count`] counts nodes. One node is charged as this many keys.
+/// A selection's budget is in keys, but the budget of [`Index::count`] is in visited nodes. One node is
+/// charged as this many keys.
 const KEYS_PER_NODE: usize = 8;
 
 /// A keys-only result is copied up to this many bytes. A longer result becomes a [`KeyList`].
@@ -39,7 +41,8 @@ const COPIED_BYTES: usize = 128 << 10;
 pub(crate) struct Selection {
     /// The number of keys in the range, before filters and limit.
     pub(crate) count: i64,
-    /// Whether the limit left records out. Sorting by value decides this later.
+    /// Whether the limit has left records out. With `by_value`, this is determined only after the records are
+    /// sorted.
     pub(crate) more: bool,
     /// Whether the picked records are still to be sorted by value, and then limited.
     pub(crate) by_value: bool,
@@ -156,8 +159,9 @@ impl<'a> Source<'a> {
 
     /// The number of keys that exist in the range; `None` if this takes visiting more than `budget` keys.
     fn count(&self, range: &KeyRange, budget: usize) -> Option<i64> {
-        // `latest_in` omits packed deletions, so the index's count cannot be corrected for them. The keys are
-        // walked instead.
+        // Normally the index's count is corrected by the transaction's own changes, from
+        // `Overlay::latest_in`. That list omits packed deletions, so if there are any, the keys are walked
+        // instead.
         if self.overlay.is_some_and(|overlay| overlay.changes().has_packed()) {
             let mut count = 0;
             let mut visit = |_: &[u8], _: &Version| {
@@ -242,7 +246,7 @@ impl<'a> Source<'a> {
         Selection { count: i64::from(found.is_some()), more: false, by_value: false, pick }
     }
 
-    /// Selects records in the order of their keys.
+    /// Selects records in the order of their keys. Returns them, and whether the limit has left some out.
     fn in_key_order(&self, query: &RangeQuery, mut picker: KeyOrder, budget: usize) -> Option<(Pick, bool)> {
         let done =
             self.visit_bounded(&query.range, query.direction(), budget, &mut |key, version| match passes(

@@ -3,8 +3,8 @@
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
-/// The keys and versions of a part of the key space, and the bytes of their records: key, value, and the
-/// numbers beside them.
+/// The numbers of keys and of versions in a part of the key space, and the bytes of their records. A record's
+/// bytes include the key, the value, and numeric fields such as the revisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The keys that exist now.
@@ -15,7 +15,8 @@ pub struct Sizes {
     pub versions: u64,
     /// The bytes of the records of all these versions.
     pub version_bytes: u64,
-    /// The bytes of the last tombstone of each key that is deleted now. That is about the length of its name.
+    /// The bytes of the last tombstone of each key that is deleted now. A tombstone is about as long as its
+    /// key.
     pub deleted_bytes: u64,
 }
 

@@ -30,8 +30,8 @@ pub struct Writer {
     pub(crate) shared: Arc<Shared>,
     /// The current revision. Only this writer changes it, so it reads it without a lock.
     pub(crate) current: i64,
-    /// The last key that a transaction has searched for in the index, and the result. Kubernetes compares
-    /// each key before it puts it.
+    /// The last key that a transaction has searched for in the index, and the result. This saves the second
+    /// search when a transaction compares a key and then puts it, as Kubernetes does.
     pub(crate) last_search: RefCell<(Vec<u8>, Option<Position>)>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub(crate) backend: Backend,
     pub(crate) state: RwLock<State>,
     /// Held while a long transaction is added to the index in several steps. Readers that need the index's
-    /// sums to match a complete revision lock it before `state`.
+    /// sums to match a complete revision take this lock before they lock `state`.
     pub(crate) long_commit: Mutex<()>,
     /// The progress of the compaction on disk.
     pub(crate) sweep: Mutex<Sweep>,
@@ -74,7 +74,8 @@ impl Store {
     /// When the backend cannot be read or holds a row that is not a record.
     pub fn open(backend: Backend) -> Result<(Store, Writer, Opened), ReadError> {
         let meta = |name: &[u8]| backend.table_get(Table::Meta, name);
-        // While this guard exists, read-ahead is off, since the rows are read without their long values.
+        // While this guard exists, the kernel's read-ahead is off. The rebuild reads only the heads of the
+        // rows, and read-ahead would load their long values too.
         let random_reads = backend.expect_random_reads();
         let (rebuilt, sweep, opened) = open::rebuild(&backend.view()?, meta)?;
         drop(random_reads);
@@ -119,6 +120,7 @@ impl Store {
 
     /// Sets the capacity of the cache for reads of single keys, in bytes. A new store has no cache.
     pub fn set_record_cache(&self, bytes: usize) {
+        // `retain_view` also makes all later selections use the given cache.
         self.shared.state.write().row_handles.retain_view(Arc::new(RecordCache::new(bytes)));
     }
 
@@ -211,7 +213,7 @@ impl Writer {
             std::mem::replace(&mut *locked_state, state)
         };
         *old_sweep = sweep;
-        // The kept hashes describe the old state, which may have been corrupt.
+        // The hashes from earlier compactions describe the old state, which may have been corrupt.
         self.shared.compacted_hashes.lock().clear();
         // Freeing a large index takes long, so no lock is held meanwhile.
         drop(old_sweep);

@@ -37,8 +37,8 @@ pub struct Committed {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     overlay: Overlay,
-    /// For each put that has searched the index: its position among the changes, and that of its key in the
-    /// index.
+    /// For each put that has searched the index: the number of the change, and the position of its key in the
+    /// index. The commit uses the position instead of searching again.
     positions: SmallVec<[(usize, Position); 1]>,
     /// The index snapshot from which the keys of long deletions are read on demand. Set once the deleted keys
     /// exceed [`COPIED_KEY_BYTES`].
@@ -65,8 +65,8 @@ impl Writer {
 /// How many changes a commit adds to the index before it lets waiting readers have the lock.
 const CHANGES_PER_STEP: usize = 256;
 
-/// How many changes a commit adds before it refreshes the snapshot in [`WriteTxn::index_source`]. Until the
-/// refresh, every changed node exists twice.
+/// How many changes a commit adds before it refreshes the snapshot in [`WriteTxn::index_source`]. The index
+/// is copy-on-write, so until the refresh every changed node of its tree is in memory twice.
 const CHANGES_PER_SNAPSHOT: usize = 4_096;
 
 /// The bytes of deleted keys that a transaction copies. Further keys are read from the index when they are
@@ -188,8 +188,9 @@ impl WriteTxn<'_> {
         })
     }
 
-    /// Deletes those of `keys` that exist, in this order. No key may occur twice. The keys of one lease in
-    /// ascending order need the least memory.
+    /// Deletes those of `keys` that exist, in this order. No key may occur twice. The deletion needs the
+    /// least memory if the keys belong to one lease and are in ascending order, because they can then be read
+    /// from the index again instead of being copied.
     pub fn delete_keys(&mut self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
         self.delete_all(|txn, delete| {
             for key in keys {
@@ -210,8 +211,9 @@ impl WriteTxn<'_> {
         // The bytes of keys that the transaction's earlier deletions hold in memory.
         let copied: usize = self.overlay.changes().packed().map(|deletions| deletions.rows.kept()).sum();
         find(self, &mut |key, lease| {
-            // `push` returns the collected keys whenever they complete a block. Above the limit, that block
-            // is freed, and read from the index when it is needed.
+            // The packer collects the deleted keys in blocks, and `push` returns all collected keys whenever
+            // a block is complete. If the bytes in memory (`kept`) exceed the limit, the last block is freed,
+            // and is read from the index again when it is needed.
             if let Some(keys) = packer.push(key, at, &mut events)
                 && copied + keys.kept() > COPIED_KEY_BYTES
             {
@@ -244,9 +246,9 @@ impl WriteTxn<'_> {
         }
         let revision = self.writer.current + 1;
         let count = events.len();
-        // A long commit releases the state's lock between steps. This lock blocks the readers that need the
-        // index's sums to match a complete revision.
-        let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
+        // A long commit releases the state's lock between steps. So it holds the lock `long_commit`
+        // throughout, which blocks those readers that need the index's sums to match a complete revision.
+        let _long_commit_guard = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
         let mut state = shared.state.write();
         assert_eq!(state.current + 1, revision, "revisions are published one by one");
         state.is_committing = true;

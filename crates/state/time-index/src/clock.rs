@@ -1,8 +1,9 @@
 //! Finds the times that a wrong clock has made unreliable.
 //!
-//! The log gives the true order of states. If a later state has an earlier time, the clock went back, and it
-//! was wrong either before or after that step. The times on both sides are refused, unless one side is the
-//! only possible explanation. A wrong clock that never goes back cannot be detected.
+//! The log gives the true order of states. If a later state has an earlier time, the clock went back, which
+//! this module calls a *step*. The clock was then wrong either before or after the step. The times on both
+//! sides are refused, unless one side is the only possible explanation. A wrong clock that never goes back
+//! cannot be detected.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +16,9 @@ const MAX_UNRELIABLE_SECONDS: i64 = 3_600;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Encoded", into = "Encoded")]
 pub struct Period {
-    /// The last applied entry in the first second.
+    /// The Raft index of the last applied entry in the period's first second.
     first: u64,
-    /// The last applied entry in the last second.
+    /// The Raft index of the last applied entry in the period's last second.
     last: u64,
     /// The first second. `until` is the last one.
     from: i64,
@@ -56,8 +57,9 @@ impl Period {
     }
 }
 
-/// Joins consecutive spans into periods. The first span after a break stays a period of its own, since its
-/// state may be much older than the break.
+/// Joins consecutive spans into periods. A *break* is a place where an observed span does not directly
+/// continue the previous one. The first span after a break stays a period of its own, since its state may be
+/// much older than the break.
 pub fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
     let mut periods = Vec::new();
     spans.into_iter().for_each(|span| add_span(&mut periods, span));
@@ -140,11 +142,14 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
     // forward after it. If there is such a jump, the unreliable range extends to it, since the seconds that
     // it skipped did have writes.
     let is_jump = |(from, to): &(i64, i64)| to - from >= step - RESOLUTION;
+    // The break that precedes the earlier run, and the break that follows the later run.
     let into_before = earlier.checked_sub(1).map(|at| (runs[at].until, before.from));
     let out_of_after = runs.get(later + 1).map(|next| (after.until, next.from));
     let ahead_since = into_before.into_iter().chain(before.breaks.iter().copied()).rfind(is_jump);
     let behind_until = after.breaks.iter().copied().chain(out_of_after).find(is_jump);
-    // The two seconds next to a jump are left out here. One of them is added again as a margin at the end.
+    // The second just before a forward jump of a clock that was ahead, and the second just after the jump of
+    // a clock that was behind, are reliable. The range stays two seconds away from them here, since the
+    // return value widens it by one second on each side.
     let from = match (ahead_since, behind_until) {
         (Some((since, _)), _) => since + 2,
         (None, Some(_)) => back_to,

@@ -5,8 +5,8 @@
 //! not have is ignored too: the directory may have been rolled back, or the disk may have lost unsynced
 //! entries. At each start the file is rewritten with the remaining samples.
 //!
-//! The format has no flag for a merged sample. Such a sample is marked by a second sample with the same state
-//! and time that follows it.
+//! The format has no flag for a merged sample. Instead, a merged sample is followed by an extra sample with
+//! the same state and time, its *mark*.
 
 use std::time::Duration;
 
@@ -22,12 +22,12 @@ const FORMAT: &[u8; 8] = b"moments1";
 const SAMPLE_BYTES: usize = 36;
 
 /// The shortest and the longest interval at which an idle member records that its state is still current.
-/// Between these limits the interval is an eighth of the process's age, so a crash loses at most that share
-/// of its uptime.
+/// Between these limits the interval is an eighth of the process's age, so a crash loses the record of at
+/// most an eighth of the process's uptime.
 const IDLE_SAMPLE_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3_600));
 
 /// After a rewrite, the next rewrite waits this long per sample in the file. That bounds the cost of frequent
-/// gaps.
+/// gaps, since the samples that another member supplies for a gap cause a rewrite.
 const REWRITE_PAUSE: Duration = Duration::from_millis(10);
 
 /// What to write to the file.
@@ -122,8 +122,9 @@ impl Journal {
         if is_whole {
             samples = map.samples()[..map.samples().len() - usize::from(open.is_some())].to_vec();
         }
-        // The idle sample is dated a few seconds back, because the last seconds are withdrawn if the member
-        // turns out to have lagged.
+        // An *idle sample* repeats the last state with a later time, to record that the state is still
+        // current. It is dated `RESOLUTION` seconds back, because the member stops counting the last seconds
+        // as observed if it turns out to have lagged.
         let time = map.present.current_at - RESOLUTION;
         let idle = map.samples().last().filter(|last| open.is_none() && last.moment.time < time);
         samples.extend(idle.map(|last| Sample::new(Moment { time, ..last.moment }, time)));
@@ -136,7 +137,8 @@ impl Journal {
             return Write::Replace([&self.header[..], &encode_all(&samples)].concat());
         }
         self.appended += samples.len();
-        // After as many appended samples as the map keeps in all, a rewrite shrinks the file.
+        // The map holds at most `KEPT` samples. Once more than that were appended, a rewrite shrinks the
+        // file.
         self.is_outdated |= self.appended > KEPT;
         Write::Append(encode_all(&samples))
     }
@@ -155,8 +157,8 @@ fn is_damaged(bytes: &[u8], header: &[u8; HEADER_BYTES]) -> bool {
         || samples[..written].chunks_exact(SAMPLE_BYTES).any(|sample| decode(sample).is_none())
 }
 
-/// Decodes the samples up to the first that is damaged, out of order, or of an entry after `last`. Their
-/// times may be in any order, since a clock may have been wrong.
+/// Decodes the samples up to the first that is damaged, has a lower Raft index than its predecessor, or has
+/// an index above `last`. Their times may be in any order, since a clock may have been wrong.
 pub(crate) fn read(bytes: &[u8], last: u64) -> Vec<Sample> {
     let mut samples: Vec<Sample> = Vec::new();
     for sample in bytes.chunks_exact(SAMPLE_BYTES).map_while(decode) {

@@ -7,17 +7,18 @@
 //!
 //! Samples are in the order of the log. The map also records its *gaps*, for which it has no data: the member
 //! was down, paused, without a leader or lagging. Times in a gap are refused until another member supplies
-//! them (`sharing`). So are the times that `clock` finds unreliable. A time is *observed* if a member was
-//! running and up to date then. It is *inferred* if it lies in a gap with the same revision at both ends.
+//! them (module `sharing`). Times that the module `clock` finds unreliable are refused too. A time is
+//! *observed* if a member was running and up to date then. It is *inferred* if it lies in a gap with the same
+//! revision at both ends.
 //!
 //! A *span* is the seconds in which one state was current, and a *period* joins consecutive spans. A sample
 //! is *continuous* if no gap precedes it, and its `since` is the earliest time at which its entries can have
 //! been written. `current_at` is the last time at which the newest sample was known to be current. Times are
 //! uncertain by up to [`RESOLUTION`] seconds.
 //!
-//! Old samples are merged, or *thinned* (`map`), and their times are then rounded down. Retention periods
-//! never compare a sample with the clock: they count *uptime*, the seconds that were observed. Downtime and
-//! jumps of the clock are gaps, so they age nothing.
+//! Old samples are *thinned*: the module `map` merges them, and a queried time among them is then rounded
+//! down. Retention periods never compare a sample with the clock: they count *uptime*, the seconds that were
+//! observed. Downtime and jumps of the clock are gaps, so they age nothing.
 //!
 //! ```text
 //!   apply, ticks ──▶ recorder ──▶ map ──▶ log, undo, compaction, backups
@@ -83,7 +84,8 @@ impl TimeIndex {
     }
 
     /// Records that this member has applied all that was committed before `time`. Sampling stops unless this
-    /// is called every second. `None` is for a member that is alone, and so cannot lag.
+    /// is called every second. A member that is alone cannot lag, and passes `None`, which lifts that
+    /// requirement.
     pub fn confirm(&self, time: Option<i64>) {
         self.recorder.lock().confirmed_at = time;
     }
@@ -96,8 +98,9 @@ impl TimeIndex {
     /// Resumes sampling: at `time`, this member has applied everything that was written before.
     pub fn catch_up(&self, time: i64) {
         let mut recorder = self.recorder.lock();
-        // Here and below, `read_clock` is false if the clock has jumped or the member may lag. After a
-        // suspension, even an unchanged state is sampled, which ends the gap.
+        // Here and below, `read_clock` is false if the clock has jumped or the member may lag. The second
+        // argument of `record` forces a sample even of an unchanged state. After a suspension, that sample
+        // ends the gap.
         if recorder.read_clock(time) {
             let was_behind = std::mem::take(&mut recorder.present.is_behind);
             recorder.record(time, was_behind);
@@ -144,7 +147,7 @@ impl TimeIndex {
         self.map().at(time)
     }
 
-    /// When a revision was written; none if that is not known to about a minute.
+    /// The time at which a revision was written; `None` if that time is not known to within about a minute.
     pub fn written(&self, revision: i64) -> Option<i64> {
         self.map().written(revision)
     }
@@ -180,7 +183,7 @@ impl TimeIndex {
         later.iter().map(|sample| sample.moment).take_while(|moment| moment.index <= upto).collect()
     }
 
-    /// When the states from entry `first` to entry `last` were current.
+    /// The spans in which the states from entry `first` to entry `last` were current.
     pub fn spans(&self, first: u64, last: u64) -> Vec<Span> {
         let map = self.map();
         let from = map.samples().partition_point(|sample| sample.moment.index < first);

@@ -4,19 +4,21 @@ use crate::clock::{ClockHistory, Period, add_span};
 use crate::recorder::Present;
 use crate::sample::{Moment, Sample, Span};
 
-/// The most samples that are kept.
+/// The number of samples above which the map is thinned.
 pub const KEPT: usize = 100_000;
 
 /// The tiers of thinning, as `(count, seconds)`: samples that are older than the newest `count` are merged
 /// into one per `seconds`. With a write in each second, 13 hours are known to the second, 20 days to the
 /// minute, a year to the hour, and ten years to the day.
 const TIERS: [(usize, i64); 3] = [(UNMERGED_SAMPLES, 60), (80_000, 3_600), (90_000, 86_400)];
+/// The number of newest samples that are never merged.
 pub(crate) const UNMERGED_SAMPLES: usize = KEPT / 2;
 
 /// The most samples that are left after thinning.
 const THINNED: usize = 95_000;
 
-/// The most seconds that a merged sample of the first tier covers.
+/// The largest uncertainty, in seconds, with which a time still counts as known to about a minute. It is an
+/// upper bound of the seconds that a merged sample of the first tier covers.
 pub(crate) const ABOUT_A_MINUTE: i64 = 120;
 
 /// The state that was current at a queried time.
@@ -38,7 +40,8 @@ pub(crate) struct Map {
     uptimes: Vec<i64>,
     /// The observed periods up to the last sample.
     periods: Vec<Period>,
-    /// A cache of the analysis of `periods`, with the [`Present::current_at`] at which it was made.
+    /// The cached result of `clock_history`, which shows when the clock was unreliable, with the
+    /// [`Present::current_at`] at which it was computed.
     history: Option<(i64, ClockHistory)>,
 }
 
@@ -107,13 +110,15 @@ impl Map {
         if let Some((from, until)) = history.unreliable(time) {
             return Err((starts().any(|start| start < from).then_some(from - 1), Some(until + 1)));
         }
-        // A wrong clock leaves the times unsorted, so all samples are compared.
+        // Find the samples that precede `time` and whose next sample does not. A wrong clock leaves the times
+        // unsorted, so a binary search is not possible.
         let around = (0..self.samples.len()).filter(|at| {
             self.samples[*at].moment.time < time
                 && self.samples.get(at + 1).is_none_or(|next| time <= next.moment.time.max(next.since))
         });
-        // An observed span wins at once. `inferred` is the fallback from a gap without writes, and
-        // `known_until` the last observed second before `time`, for the error.
+        // If an observed span contains `time`, its state is returned at once. Otherwise the result is
+        // `inferred`: the state during a gap without writes that contains `time`. `known_until` is the last
+        // observed second before `time`, which the error reports.
         let mut inferred = None;
         let mut known_until = None;
         for at in around {
@@ -171,8 +176,8 @@ impl Map {
         closed.filter(|span| !span.is_inferred || !self.has_observed(span.from, span.until)).chain(open)
     }
 
-    /// Whether any second from `from` to `until` was observed. If that is true of the seconds of a gap, the
-    /// gap only results from a jump of the clock.
+    /// Whether any second from `from` to `until` was observed. A gap that contains an observed second is not
+    /// a real outage, but results from a jump of the clock.
     pub(crate) fn has_observed(&self, from: i64, until: i64) -> bool {
         let open = self.samples.last().map(|last| last.span(self.present.current_at).into());
         let mut observed = self.periods.iter().copied().chain(open).filter_map(Period::observed);
@@ -191,7 +196,8 @@ impl Map {
     }
 }
 
-/// Merges old samples by [`TIERS`]. Gaps and uptimes stay as they are.
+/// Merges old samples by [`TIERS`], which changes no gap and no uptime. Then drops the oldest samples, if
+/// more than [`THINNED`] are left.
 fn thin(samples: &mut Vec<Sample>) {
     let tiers = if planted::is("old-times-are-dropped") { &TIERS[..1] } else { &TIERS };
     for &(newest, seconds) in tiers {

@@ -8,13 +8,15 @@ use crate::sample::{Moment, Sample};
 /// the clock was set.
 const JUMP: i64 = 5;
 
-/// For how many seconds after a [`crate::TimeIndex::confirm`] a member counts as up to date.
+/// For how many seconds after a *confirmation* a member counts as up to date. A confirmation
+/// ([`crate::TimeIndex::confirm`]) records that the member has applied all that was committed before some
+/// time.
 const CONFIRMED_FOR: i64 = 2;
 
 /// The member's current state, and how far the samples are known to be valid.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Present {
-    /// The last applied entry and the revision after it.
+    /// The index of the last applied entry, and the revision after that entry.
     pub newest: (u64, i64),
     /// The last time at which the last sample was known to be current.
     pub current_at: i64,
@@ -29,7 +31,8 @@ pub(crate) struct Recorder {
     pub present: Present,
     /// The revision after each recently applied entry.
     pub revisions: Revisions,
-    /// The last sample that the map has, which may have changed since, and the samples after it.
+    /// The samples that the map lacks, preceded by the last sample that the map has taken. That sample stays
+    /// here because it can still be updated.
     pub recent: Vec<Sample>,
     /// The samples that are not written to the file yet.
     pub unsaved: Vec<Sample>,
@@ -48,16 +51,17 @@ impl Recorder {
         let is_steady = (-1..=JUMP).contains(&step);
         let went_back = time < self.present.current_at - 1;
         if let Some(confirmed) = self.confirmed_at.filter(|confirmed| time > confirmed + CONFIRMED_FOR) {
-            // The last confirmation is too old, so entries may have been in transit since then. The seconds
-            // after it are withdrawn.
+            // The last confirmation is too old, so entries may have been in transit since then. So
+            // `current_at` is moved back to the confirmation, but not to before the last sample.
             let sampled_at = self.recent.last().map_or(0, |last| last.moment.time);
             self.present.current_at = self.present.current_at.min(confirmed.max(sampled_at));
             self.present.is_behind = true;
             return false;
         }
         self.present.is_behind |= !is_steady || went_back;
-        // A reading that is late by one second is skipped. One that is further back shows a wrong clock, and
-        // may be recorded.
+        // A reading one second before `current_at` has only arrived out of order, and is skipped. An earlier
+        // reading (`went_back`) shows that the clock was set back. Sampling then continues with the new time
+        // once the clock is steady.
         is_steady && (went_back || time >= self.present.current_at)
     }
 

@@ -7,15 +7,16 @@ use std::collections::VecDeque;
 /// The most runs that are kept: up to two million entries in 768 KiB.
 const RUNS: usize = 1 << 14;
 
-/// Up to 128 consecutive entries, of which each after the first raises the revision by at most one.
+/// A *run*: up to 128 consecutive entries. Each entry after the first raises the revision by at most one.
 #[derive(Debug)]
 struct Run {
-    /// The Raft index of the first entry. `last` is that of the last one.
+    /// The Raft index of the first entry.
     first: u64,
     /// The revision after the entry `first`.
     revision: i64,
+    /// The Raft index of the last entry.
     last: u64,
-    /// Bit `n` is set if the entry `first + n` has raised the revision.
+    /// Bit `n` is set if the entry `first + n` has raised the revision. Bit 0 is never set.
     raised: u128,
 }
 
@@ -43,8 +44,8 @@ impl Revisions {
                     run.last = index;
                     return;
                 }
-                // The index has gone back, or has another revision now, so the state was replaced and the
-                // recorded runs are invalid.
+                // The index has gone back, or the same index now has another revision. Either means that the
+                // member's state was replaced, so the recorded runs are invalid.
                 (None | Some(0), _) => self.0.clear(),
                 _ => {}
             }

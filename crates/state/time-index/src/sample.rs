@@ -4,7 +4,8 @@
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-/// Samples are recorded about once a second, so times are uncertain by up to this many seconds.
+/// The most seconds by which a time is uncertain. Samples are recorded about once a second, and a pause of up
+/// to this length does not count as a gap.
 pub const RESOLUTION: i64 = 3;
 
 /// A point in time: the state of a cluster at one second.
@@ -42,7 +43,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// The span in which a member has observed the state of `moment`.
+    /// The observed span of the state of `moment`, from that moment's time to the second `until`.
     pub fn observed(moment: Moment, until: i64) -> Span {
         Span { from: moment.time, until, index: moment.index, revision: moment.revision, is_inferred: false }
     }
@@ -77,8 +78,8 @@ impl Sample {
         Sample { moment, since, is_merged: false }
     }
 
-    /// The length of the period in which the sample's entries were written, in seconds; `i64::MAX` if the
-    /// clock went back.
+    /// The seconds from `since` to the sample's time, within which the sample's entries were written;
+    /// `i64::MAX` if the clock went back.
     pub(crate) fn uncertainty(&self) -> i64 {
         if self.since > self.moment.time { i64::MAX } else { self.moment.time - self.since }
     }

@@ -1,15 +1,16 @@
 //! Fills the gaps in one member's map from the map of another member with the same log, so that times survive
 //! the member that observed them.
 //!
-//! A gap lies before a sample: before the first sample, or before one that follows a time without data. What
-//! a member has observed itself is never changed.
+//! Every gap ends at a sample: either the first sample of the map, or one that follows a time without data.
+//! The gap lasts from that sample's `since` to its time. What a member has observed itself is never changed.
 
 use crate::sample::{Moment, RESOLUTION, Sample};
 use crate::{TimeIndex, file};
 
 impl TimeIndex {
-    /// Encodes the samples that date the entries after `index`, for another member's [`TimeIndex::inherit`].
-    /// A final sentinel sample marks the time up to which this member's knowledge reaches.
+    /// Encodes the samples that give the times of the entries after `index`, for another member's
+    /// [`TimeIndex::inherit`]. A final sentinel sample marks the time up to which this member's knowledge
+    /// reaches.
     pub fn share(&self, index: u64) -> Vec<u8> {
         let map = self.map();
         let from = map.samples().partition_point(|sample| sample.moment.index < index).saturating_sub(1);
@@ -26,7 +27,8 @@ impl TimeIndex {
         let mut map = self.map();
         let mut merged = Vec::with_capacity(map.samples().len());
         for &own in map.samples() {
-            // The number of samples before this gap is filled, so that the filling can be undone.
+            // `known` is the length of `merged` before `fill` appends to it, so that the filling can be
+            // undone.
             let known = merged.len();
             let mut since = if own.ends_gap() { fill(&mut merged, own, &theirs) } else { own.since };
             // If this member has already observed the gap's seconds, a jump of its clock caused the gap.
@@ -58,7 +60,8 @@ fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
     let mut last = merged.last().map(|sample| sample.moment).unwrap_or_default();
     let between = last.index + 1..own.moment.index;
     let position = |index| theirs.partition_point(|sample| sample.moment.index < index);
-    // Their first sample in the gap must not contradict the last one here, as it would with a wrong clock.
+    // The other member's first sample after `last` must not be earlier than `last` in time or revision. If it
+    // is, a clock was wrong, and the gap stays open.
     if theirs.get(position(between.start)).is_some_and(|next| !precedes(last, next.moment)) {
         return own.since;
     }
@@ -66,12 +69,13 @@ fn fill(merged: &mut Vec<Sample>, own: Sample, theirs: &[Sample]) -> i64 {
     let mut known_until = own.since;
     for at in position(last.index)..theirs.len().min(position(own.moment.index + 1) + 1) {
         let sample = theirs[at];
-        // The `since` of their sample can be trusted only if their previous sample connects to what is known
-        // here.
+        // The `since` of the other member's sample can be trusted only if its previous sample lies within
+        // what is known here: not after `last` in the log, and not after `known_until` in time.
         let continues = theirs[..at].last().is_some_and(|before| {
             before.moment.index <= last.index && before.moment.time <= known_until + RESOLUTION
         });
-        // A sample with the same index as either end of the gap is inside the gap only if its time is.
+        // A sample with the same index as either end of the gap is inside the gap only if its time is inside
+        // too. `is_later` checks the start of the gap, and the following condition checks the end.
         let is_later = between.contains(&sample.moment.index)
             || (sample.moment.time, sample.moment.index) > (known_until, last.index);
         if is_later && sample.moment.time < own.moment.time && precedes(sample.moment, own.moment) {

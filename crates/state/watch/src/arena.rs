@@ -1,8 +1,8 @@
 //! A table with reusable slots and keys that detect the reuse.
 //!
-//! Queues and sets of this crate refer to watchers and streams that may have been removed meanwhile. A key
-//! holds the generation of its slot, so the key of a removed entry finds nothing, even if the slot has a new
-//! entry.
+//! Queues and sets of this crate refer to watchers and streams that may have been removed meanwhile. Each
+//! slot has a *generation*, which increases when its entry is removed. A key holds the generation that the
+//! slot had at the insertion, so the key of a removed entry finds nothing, even if the slot has a new entry.
 
 /// The key of an entry in an [`Arena`], valid until the entry is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -23,8 +23,8 @@ const PAUSE_PER_WATCHER: Duration = Duration::from_micros(10);
 /// The burst of one stream.
 #[derive(Debug)]
 pub(crate) struct Burst {
-    /// When the burst ends. `None` until the first [`Hub::send_bursts`] after a request, because only that
-    /// call is given the time.
+    /// When the burst ends. `None` until the first [`Hub::send_bursts`] after a request, because
+    /// [`Hub::begin_burst`] does not know the current time.
     ends: Option<Duration>,
     /// No round begins before this time.
     pause_ends: Duration,
@@ -33,8 +33,8 @@ pub(crate) struct Burst {
 }
 
 impl Hub {
-    /// Begins or extends the burst of a stream whose progress request gets its response at `revision` or
-    /// later.
+    /// Begins or extends a stream's burst after a progress request. The response to that request will report
+    /// at least `revision`.
     pub(crate) fn begin_burst(&mut self, stream: Key, revision: i64) {
         // `notify_watchers` is the number of the stream's watchers with `progress_notify`.
         if self.subs.options.progress_bursts && self.subs.streams[stream].notify_watchers > 0 {
@@ -48,8 +48,8 @@ impl Hub {
         !self.bursts.is_empty()
     }
 
-    /// Queues the notifications that are due. Call it after requests and batches, and at the time that it
-    /// returns.
+    /// Queues the notifications that are due, and returns the time at which the next round is due, if one is
+    /// pending. Call it after requests and batches, and again at the returned time.
     pub fn send_bursts(&mut self, now: Duration) -> Option<Duration> {
         let mut bursts = std::mem::take(&mut self.bursts);
         bursts.retain(|_, burst| now < *burst.ends.get_or_insert(now + LENGTH));
@@ -66,7 +66,7 @@ impl Hub {
         let next = next.map(|burst| burst.pause_ends).min();
         self.bursts = bursts;
         // While a burst lasts, the hub's thread must be woken for every revision, even one without matching
-        // keys.
+        // keys. `update_interest` updates which revisions wake the thread.
         self.update_interest();
         next
     }
@@ -75,12 +75,13 @@ impl Hub {
     /// not reached the hub's revision or the stream cannot accept notifications now.
     fn send_round(&mut self, stream: Key) -> bool {
         let open = &self.subs.streams[stream];
-        // A stream accepts none while it has a backlog, or has reported a higher revision in another
-        // response.
+        // A stream accepts no notifications while it has a backlog, or if it has already reported a higher
+        // revision in another response.
         if !open.accepts_notifications(self.revision) {
             return false;
         }
-        // `flatten` skips the IDs of watchers that a compaction has canceled.
+        // A watcher that a compaction has canceled keeps its ID in the map, with the value `None`, which
+        // `flatten` skips.
         let watchers = open.watchers.values().flatten().copied();
         let (ready, behind): (Vec<Key>, Vec<Key>) = watchers
             .filter(|&watcher| self.subs.watchers[watcher].request.progress_notify)

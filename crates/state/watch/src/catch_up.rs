@@ -119,8 +119,8 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Queues the events that were read for a group, and advances the group past them. If that passes
-    /// `revision`, the hub's current one, its watchers become synced.
+    /// Queues the events that were read for a group, and advances the group past them. If the group's new
+    /// position is beyond `revision`, the hub's current revision, the group's watchers become synced.
     pub(crate) fn finish_step(&mut self, stream: Key, key: Key, chunk: &Chunk, revision: i64) {
         self.deliver_to_group(stream, key, chunk);
         if chunk.next > revision {
@@ -151,14 +151,16 @@ impl Subscriptions {
     fn deliver_to_group(&mut self, stream: Key, key: Key, chunk: &Chunk) {
         let unsynced = &mut self.streams[stream].unsynced;
         let mut members = std::mem::take(&mut unsynced.groups[key].members);
+        // Delivers the events from the first one (0) on; history was read up to `chunk.next - 1`. The
+        // callback would be called for a watcher whose stream has no room.
         self.deliver(&mut members, &chunk.events, 0, Some(chunk.next - 1), &mut |_, _| {
             unreachable!("the events of one step always fit into a queue")
         });
         self.streams[stream].unsynced.groups[key].members = members;
     }
 
-    /// Cancels the watchers of the stream whose next revision was compacted, so that their events are lost.
-    /// Events in their queues are still sent.
+    /// Cancels the stream's watchers whose next revision was compacted, since the events that they need are
+    /// lost. Events in their queues are still sent.
     fn cancel_compacted(&mut self, stream: Key, compact_revision: i64) {
         while let Some(key) = self.streams[stream].unsynced.below(compact_revision) {
             let group = &self.streams[stream].unsynced.groups[key];
@@ -189,8 +191,8 @@ impl Subscriptions {
         }
     }
 
-    /// Moves the members of a removed group into another one. Each keeps its position as its minimum
-    /// revision.
+    /// Moves the members of a removed group into another one. The removed group's position becomes each
+    /// member's minimum revision, so that no member gets earlier events again.
     fn merge(&mut self, stream: Key, into: Key, from: &CatchUpGroup) {
         for watcher in from.members.watchers() {
             let minimum = &mut self.watchers[watcher].min_revision;

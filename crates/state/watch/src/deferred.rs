@@ -1,9 +1,10 @@
 //! Steps through history that the hub leaves to its caller, who reads them on another thread and returns
 //! their events.
 //!
-//! A step is deferred if it would wait for the disk, or if its first revision exceeds the stream's
-//! [limit](Hub::limit_steps), such as the deletion of a million keys. A response has whole revisions, so the
-//! caller measures such a revision and reserves its memory.
+//! A step is deferred if it would wait for the disk, or if its first revision is *long*: the events of that
+//! revision need more memory than the stream's [limit](Hub::limit_steps), as when a million keys are deleted.
+//! A revision cannot be split between responses, so the caller measures a long revision and reserves its
+//! memory.
 
 use api::key_range::KeyRange;
 use mvcc::{ReadError, Store};
@@ -25,11 +26,13 @@ pub(crate) enum Reason {
 pub struct DeferredStep {
     group: Key,
     reason: Reason,
-    /// The first revision to read. `newest` is the hub's revision, at which the step must end.
+    /// The first revision to read.
     revision: i64,
+    /// The hub's revision, which is the last one that the step may read.
     newest: i64,
     ranges: Vec<KeyRange>,
-    /// The most changed keys for which the index is used instead of a scan of all rows.
+    /// The most keys that the step may visit in the index to find its events. If that is not enough, it scans
+    /// all rows instead.
     step_keys: usize,
 }
 
@@ -39,8 +42,8 @@ impl DeferredStep {
         self.reason == Reason::Long
     }
 
-    /// Reads events that occupy at most `max_memory` bytes. None if the first revision is longer, or
-    /// compacted.
+    /// Reads as many whole revisions as fit into `max_memory` bytes. Returns None if the first revision alone
+    /// does not fit, or if it is compacted.
     ///
     /// # Errors
     /// When history cannot be read.
@@ -67,8 +70,8 @@ impl DeferredStep {
         }
     }
 
-    /// The keys that are visited to read the first revision, and the memory that its events occupy until they
-    /// are sent.
+    /// Estimates the cost of reading the first revision: the number of keys that are visited, and the memory
+    /// that the events occupy until they are sent.
     ///
     /// # Errors
     /// When history cannot be read.

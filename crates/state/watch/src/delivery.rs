@@ -37,9 +37,10 @@ pub(crate) struct Delivery {
     pub(crate) weight: usize,
     /// Whether the delivery was made for one stream only, such as one from history.
     is_private: bool,
+    /// For watchers without `prev_kv`, if all events are listed: the cached encoding.
     plain: OnceLock<Body>,
-    /// The cached encoded sizes, for packed events without previous pairs. `plain` caches the encoding of
-    /// listed events without them.
+    /// For watchers without `prev_kv`, if the delivery has packed events: the cached prefix sums of the
+    /// events' encoded sizes.
     plain_sums: OnceLock<Sums>,
     with_previous: OnceLock<WithPrevious>,
     /// The cached result of [`Delivery::revisions`].
@@ -53,8 +54,8 @@ enum WithPrevious {
         pairs: Vec<Option<Bytes>>,
         body: Body,
     },
-    /// The previous pairs are too long for one response, or are not cached. Each watcher reads them while it
-    /// sends them.
+    /// The previous pairs are too long for one response, or reading them would have to wait for the disk.
+    /// Each watcher reads them while it sends them.
     Long(Arc<dyn Previous>, Sums),
 }
 
@@ -71,8 +72,8 @@ impl Delivery {
         assert!(!events.is_empty(), "a delivery has events");
         let first = events.revision(0).main;
         let last = events.revision(events.len() - 1).main;
-        // Records count twice because the encoded body holds a copy. The rest is the event itself with
-        // its allocations.
+        // Records count twice because the encoded body holds a copy. The 192 bytes estimate the event itself
+        // with its allocations.
         let listed = events.listed().iter().map(|event| 2 * event.record.len() + event.key.len() + 192);
         let mut weight = listed.chain(events.packed().map(mvcc::Deletions::bytes)).sum();
         let mut revision_count = 1;
@@ -99,7 +100,8 @@ impl Delivery {
     }
 
     /// Splits `events` into deliveries of complete revisions, each of at most `max_bytes` and `max_events`
-    /// unless a single revision has more. Events from history were read up to the revision `read_to`.
+    /// unless a single revision has more. For events from history, `read_to` is the revision up to which the
+    /// history was read. It is `None` for published events.
     pub(crate) fn cut<'a>(
         events: impl Iterator<Item = Span<'a>>,
         read_to: Option<i64>,
@@ -165,7 +167,9 @@ impl Delivery {
         if end == self.events.len() { self.complete_to } else { self.events.revision(end - 1).main }
     }
 
-    /// Encodes the events, unless they are packed or have more than `max_bytes` with their previous pairs.
+    /// The events for a watcher, already encoded if possible. The result is [`Encoded::Long`] instead if
+    /// events are packed, or if the watcher wants previous pairs and these cannot be kept in memory, for
+    /// example because events and pairs together exceed `max_bytes`.
     ///
     /// # Errors
     /// When previous pairs are needed and cannot be read.

@@ -1,5 +1,5 @@
-//! Reads the keys of a response's events back from its encoding, so that a response need not carry them
-//! twice.
+//! Extracts the keys of a response's events from the encoded response, so that the response need not keep a
+//! separate list of its keys.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::decode_varint;
@@ -20,7 +20,7 @@ enum Source<'a> {
 impl<'a> EventKeys<'a> {
     pub(crate) fn encoded(pieces: &'a [Bytes], events: usize) -> Self {
         let mut cursor = Cursor { current: &[], rest: pieces };
-        // Loads the first piece that is not empty.
+        // Advancing by 0 moves the cursor to the first buffer that is not empty.
         cursor.advance(0);
         EventKeys(Source::Encoded(cursor, events))
     }

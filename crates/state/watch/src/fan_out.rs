@@ -69,9 +69,9 @@ impl Hub {
 
 impl Subscriptions {
     /// Adds `events` from position `from` on to the queues of the watchers in `registry` that match them.
-    /// Events from history were read up to the revision `read_to`. If a watcher's stream has no room for a
-    /// delivery, the watcher gets neither that nor later ones, and `evicted` is called once with its first
-    /// missing revision.
+    /// `read_to` is `None` for published events; for events from history, it is the revision up to which they
+    /// were read. If a watcher's stream has no room for a delivery, the watcher gets neither that nor later
+    /// ones, and `evicted` is called once with its first missing revision.
     pub(crate) fn deliver(
         &mut self,
         registry: &mut Registry,
@@ -81,8 +81,8 @@ impl Subscriptions {
         evicted: &mut dyn FnMut(Key, i64),
     ) {
         let matches = registry.match_events(events, from);
-        // Groups with the same events share their deliveries, so an event is not copied for each range that
-        // has its key.
+        // A group here is the watchers with the same range and filters. Groups that match the same events
+        // share their deliveries, so an event is not copied for each range that has its key.
         for groups in matches.chunk_by(|(_, one), (_, other)| one == other) {
             let (_, hits) = &groups[0];
             let chosen = hits.iter().flat_map(|positions| events.spans(positions.clone()));
@@ -118,8 +118,8 @@ impl Subscriptions {
         }
     }
 
-    /// Reports a watcher whose stream has no room, and raises its minimum revision, so that it gets no more
-    /// events of this batch.
+    /// Passes a watcher whose stream has no room to `evicted`, with `position`, the first revision that the
+    /// watcher misses. Raises the watcher's minimum revision, so that it gets no more events of this batch.
     fn evict(&mut self, key: Key, position: i64, evicted: &mut dyn FnMut(Key, i64)) {
         evicted(key, position);
         self.watchers[key].min_revision = i64::MAX;
@@ -162,6 +162,7 @@ impl Subscriptions {
             watcher.queue.reserve_exact(1);
         }
         watcher.queue.push_back(queued);
+        // `PLACE_BYTES` is the memory of the queue entry itself, without the shared delivery.
         self.counts.pending_bytes += PLACE_BYTES;
         self.counts.pending_events += delivery.events.len();
         // Reports once to the hub's caller that the stream has something to send.
@@ -174,7 +175,8 @@ impl Subscriptions {
 }
 
 /// Whether `stream`, one of `streams` streams of the hub, has room for a delivery. A stream with empty queues
-/// always has room, whatever the size. So does a stream that already holds this delivery for another watcher.
+/// always has room, whatever the size. So does a stream that has just queued this same delivery for another
+/// watcher, since sharing it needs no more memory.
 fn has_room(
     stream: &Stream,
     delivery: &Arc<Delivery>,

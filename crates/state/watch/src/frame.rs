@@ -99,13 +99,14 @@ impl Frame {
         out.freeze()
     }
 
-    /// Decodes the frame. This is for tests and for locks, which request no previous pairs, so no read can
-    /// fail.
+    /// Decodes the frame. Only tests and the services for locks and elections call this. Their watchers
+    /// request no previous pairs, so reading a previous pair cannot fail here.
     pub fn to_message(&self) -> WatchResponse {
         WatchResponse::decode(self.to_bytes()).expect("a frame is the encoding of a response")
     }
 
-    /// The id of the response's watcher; -1 if it is for the whole stream or for none.
+    /// The id of the response's watcher; -1 if the response is for the whole stream, or belongs to no
+    /// watcher.
     pub fn watch_id(&self) -> i64 {
         self.watch_id
     }
@@ -174,7 +175,8 @@ mod tag {
     pub(super) const FRAGMENT: u8 = 0x38;
 }
 
-/// The fields of a response that are not events, encoded in place.
+/// The header, the watch ID, the compact revision and the flags of a response, encoded into an array so that
+/// they need no allocation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefix {
     bytes: [u8; Prefix::MAX],
@@ -257,12 +259,13 @@ pub(crate) enum Body {
 }
 
 impl Body {
-    /// The encoded events, each with its pair in `previous`.
+    /// Encodes `events`. If `previous` is given, it has each event's previous pair at the event's index.
     pub(crate) fn of_events(events: &[Event], previous: Option<&[Option<Bytes>]>) -> Body {
         let pair = |at: usize| previous.and_then(|pairs| pairs[at].as_ref());
         let records =
             events.iter().enumerate().flat_map(|(at, event)| [Some(&event.record), pair(at)]).flatten();
-        // 16 bytes are allowed for the tags and lengths around each record.
+        // The buffer needs room for the records that are copied and not shared, and 16 bytes for the tags and
+        // lengths around each record.
         let copied =
             records.map(|record| 16 + if record.len() < BodyWriter::OWN_PIECE { record.len() } else { 0 });
         let mut writer = BodyWriter::with_capacity(copied.sum());
@@ -315,6 +318,7 @@ pub(crate) struct BodyWriter {
 }
 
 impl BodyWriter {
+    /// The size in bytes from which a record becomes a piece of its own, instead of being copied.
     const OWN_PIECE: usize = 4 << 10;
     /// The tag of `WatchResponse.events`. The next three constants encode the fields of `mvccpb.Event`.
     const EVENTS: u8 = 0x5a;

@@ -25,8 +25,9 @@ pub trait History {
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<Chunk, HistoryError>;
 
-    /// Like [`History::events`], but never exceeds `max_memory` bytes: it stops before the revision that
-    /// would, even if that is the first. The default implementation treats no revision as too long.
+    /// Like [`History::events`], but the events never exceed `max_memory` bytes. Reading stops before a
+    /// revision that would exceed that limit, even if it is the first revision. The default implementation
+    /// only calls `events`, and so does not enforce the limit strictly.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -40,9 +41,10 @@ pub trait History {
         self.events(from, to, max_memory, filter)
     }
 
-    /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys.
-    /// `None` if that would be slower, or more than about `budget` keys have changed. The default
-    /// implementation always returns `None`.
+    /// Like [`History::short_events`], for `ranges` whose keys change rarely: it finds their events by the
+    /// index, without reading the events of other keys. Returns `None` if that would be slower than
+    /// `short_events`, or if more than about `budget` keys have changed. The default implementation always
+    /// returns `None`.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -67,7 +69,8 @@ pub trait History {
 }
 
 /// The previous pairs of some events, as encoded `mvccpb.KeyValue`s, by the position of the event. An event
-/// has none if it created its key, or if the revision before it was compacted when this value was created.
+/// has none if it created its key, or if the revision before the event was already compacted when
+/// [`History::previous`] was called.
 pub trait Previous: fmt::Debug + Send + Sync {
     /// The length of a pair, in bytes.
     fn length(&self, event: usize) -> Option<usize>;

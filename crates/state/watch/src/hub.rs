@@ -118,7 +118,7 @@ impl Hub {
 
     /// Closes a stream with all its watchers. Closing it again does nothing.
     ///
-    /// The server also closes a stream whose client requires a leader when there is none.
+    /// The server also calls this when the member has no leader, if the stream's client requires one.
     pub fn close_stream(&mut self, stream: StreamId) {
         let Some(open) = self.subs.streams.get(stream.0) else { return };
         let watchers: Vec<Key> = open.watchers.values().copied().flatten().collect();
@@ -129,8 +129,8 @@ impl Hub {
         self.subs.streams.remove(stream.0);
     }
 
-    /// Removes up to `most` watchers of a stream that is about to be closed, without responses. True if more
-    /// are left.
+    /// Removes up to `most` watchers of a stream that is about to be closed, and queues no responses for
+    /// them. Returns true if more may be left.
     pub fn remove_watchers(&mut self, stream: StreamId, most: usize) -> bool {
         for _ in 0..most {
             match self.subs.streams.get_mut(stream.0).and_then(|open| open.watchers.pop_last()) {
@@ -267,8 +267,9 @@ impl Hub {
         self.subs.streams.get(stream.0).map_or(0, |open| open.watcher_bytes)
     }
 
-    /// Whether so many control responses are queued that the caller should read no more requests from the
-    /// client until some are sent. This limits a client that sends requests and reads no responses.
+    /// Whether so many control responses (those without events, such as `created`) are queued that the caller
+    /// should read no more requests from the client until some are sent. This limits a client that sends
+    /// requests and reads no responses.
     pub fn is_backed_up(&self, stream: StreamId) -> bool {
         self.subs.streams.get(stream.0).is_some_and(|open| open.controls >= self.subs.options.control_backlog)
     }

@@ -6,10 +6,11 @@ use crate::hub::{Hub, StreamId};
 use crate::watcher::SyncState;
 
 impl Hub {
-    /// Visits up to `most` watchers of a stream, from the ID `from` on, and returns the ID of the next one.
+    /// Visits up to `most` watchers of a stream, from the ID `from` on, and returns the ID of the first
+    /// watcher after them, if there is one.
     ///
-    /// `visit` gets a watcher's keys, and the oldest revision that may have an event which was not sent to
-    /// it. That is None if all published events were sent.
+    /// `visit` gets a watcher's key range, and the oldest revision that may have an unsent event for that
+    /// watcher. The revision is `None` if all published events were sent.
     pub fn visit_watchers(
         &self,
         stream: StreamId,
@@ -19,6 +20,7 @@ impl Hub {
     ) -> Option<i64> {
         let open = self.subs.streams.get(stream.0)?;
         let mut watchers = open.watchers.range(from..);
+        // A watcher that a compaction has canceled keeps its ID, but has no handle, and is skipped.
         for key in watchers.by_ref().take(most).filter_map(|(_, key)| *key) {
             let watcher = &self.subs.watchers[key];
             // The next revision that an unsynced watcher will read from history.

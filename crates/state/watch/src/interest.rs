@@ -1,4 +1,4 @@
-//! A summary of what a hub waits for, which other threads can read.
+//! A summary of the keys that a hub's watchers watch. Other threads can read the summary.
 //!
 //! A machine with many cores has many hubs, and most batches match no watcher of most of them. Waking all
 //! their threads would cost more than the write. So the thread that applies entries calls
@@ -15,7 +15,8 @@ use api::key_range::KeyRange;
 
 use crate::batch::Batch;
 
-/// Longer prefixes are cut to this length, so that the lengths in use fit a `u64`.
+/// Longer prefixes are cut to this length, so that a `u64` has one bit for each possible length
+/// (`Interest::lengths`).
 const MAX_PREFIX: usize = 63;
 const SLOTS: usize = 4096;
 /// A batch with more events than this is always wanted, since waking a thread costs little compared with such
@@ -115,11 +116,11 @@ fn prefix(range: &KeyRange) -> &[u8] {
             let common = start.iter().zip(end.iter()).take_while(|(start, end)| start == end).count();
             // If the end only increments the start's next byte, that byte is part of the prefix: all keys
             // from "ab" up to "ac" begin with "ab".
-            let ends_next = match (start.get(common), &end[common..]) {
+            let has_next_byte_in_prefix = match (start.get(common), &end[common..]) {
                 (Some(first), [last]) => first.checked_add(1) == Some(*last),
                 _ => false,
             };
-            &start[..common + usize::from(ends_next)]
+            &start[..common + usize::from(has_next_byte_in_prefix)]
         }
         KeyRange::From(_) | KeyRange::Empty => &[],
     };

@@ -1,10 +1,10 @@
 //! An interval tree: finds the ranges that contain a key.
 //!
-//! It is a treap ordered by the ranges' starts, with the greatest end of every subtree. A search skips
-//! subtrees whose greatest end is not above the key and right subtrees whose starts are above it, which takes
-//! O(log n + hits) unless ranges are nested very deeply. The tree changes in place, since thousands of ranges
-//! may be added and removed per second. Priorities are hashes of a counter, so the same calls always build
-//! the same tree.
+//! It is a treap ordered by the ranges' starts, and each node stores the greatest end in its subtree. A
+//! search skips a subtree whose greatest end is not above the key, and the right subtree of a node whose
+//! start is above the key. So a search takes O(log n + hits) unless ranges are nested very deeply. The tree
+//! changes in place, since thousands of ranges may be added and removed per second. Priorities are hashes of
+//! a counter, so the same calls always build the same tree.
 
 use std::cmp::Ordering;
 
@@ -19,9 +19,10 @@ const NIL: u32 = u32::MAX;
 #[derive(Debug)]
 pub(crate) struct Intervals<V> {
     nodes: Vec<Node<V>>,
+    /// The positions in `nodes` of removed nodes, which new nodes reuse.
     free: Vec<u32>,
     root: u32,
-    /// The number of nodes ever created, whose hash is the newest node's priority.
+    /// The number of nodes ever created. The hash of this number is the newest node's priority.
     inserted: u64,
 }
 
@@ -160,7 +161,8 @@ impl<V: Default> Intervals<V> {
         at
     }
 
-    /// Splits a subtree into the nodes below the range and those above it.
+    /// Splits the subtree `at` into the nodes that sort before the range from `start` to `end`, and those
+    /// that sort after it. Returns the roots of both parts.
     fn split(&mut self, at: u32, start: &Bytes, end: Option<&Bytes>) -> (u32, u32) {
         if at == NIL {
             return (NIL, NIL);

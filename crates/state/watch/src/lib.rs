@@ -24,14 +24,13 @@
 //! * **Synced**: all published events are in its queue or were sent. A batch is matched against groups of
 //!   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The groups
 //!   that match the same events get one delivery, which the queues of all their members share and which is
-//!   encoded once, when it is first sent. Each watcher only adds an entry in a queue and a prefix of some
-//!   thirty bytes.
-//! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has
-//!   nothing else to send. Watchers of one stream at the same position read together. The number of rows per
-//!   step is limited, so that half a million revisions block the thread for many short periods and not for
-//!   one long one. The events of keys that seldom change are found by the index instead, without reading
-//!   those of others. A step that is too long, or would wait for the disk, is read by the caller
-//!   ([`DeferredStep`]).
+//!   encoded once, when it is first sent. Each further watcher costs only an entry in its queue, and about
+//!   thirty bytes at the start of its response.
+//! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to
+//!   send. Watchers of one stream at the same position read together. The number of rows per step is limited,
+//!   so that half a million revisions block the thread for many short periods and not for one long one. The
+//!   events of keys that seldom change are found by the index instead, without reading the events of other
+//!   keys. A step that is too long, or would wait for the disk, is read by the caller ([`DeferredStep`]).
 //!
 //! ```text
 //!                    start ≤ published                       caught up
@@ -45,18 +44,19 @@
 //! ```
 //!
 //! So memory is bounded without dropping watchers. The queues of a stream hold a limited number of bytes. A
-//! watcher that exceeds it becomes unsynced, takes no memory for later events, and continues from history
-//! when the client reads again. If a batch is lost on its way to the thread, all watchers that may need it
-//! become unsynced ([`Hub::skip_to`]).
+//! watcher whose events exceed that limit becomes unsynced, takes no memory for later events, and continues
+//! from history when the client reads again. If a batch is lost on its way to the thread, all watchers that
+//! may need it become unsynced ([`Hub::skip_to`]).
 //!
 //! # Single responses and batches
 //! Some clients read only the first event of a response, and some resume all watchers from the last header.
 //! So a stream that **keeps up** gets one response for each revision and watcher, in the order of the
-//! revisions, as from etcd. Events from history come in batches, after those that were published before they
-//! were read.
+//! revisions, as from etcd. Events from history come with several revisions in one response. Such a response
+//! follows the events that were published before the history was read.
 //!
-//! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns with a
-//! batch each, and the confirmation of a new watcher waits for none of them.
+//! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns, each
+//! with one response that can have several revisions. The `created` response of a new watcher does not wait
+//! for these turns.
 //!
 //! # Progress
 //!

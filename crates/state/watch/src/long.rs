@@ -1,5 +1,5 @@
-//! Events that are too long to be encoded at once, alone or with their previous pairs, such as those of a
-//! deleted prefix.
+//! Lists of events that are too large to be encoded at once, such as the events of a deleted prefix. Their
+//! size includes the previous pairs, if a watcher has requested those.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -26,8 +26,8 @@ const STRIDE: usize = 256;
 pub(crate) type Sums = Arc<OnceLock<Vec<usize>>>;
 
 /// A job that computes the prefix sums of the encoded sizes in a long delivery, so that the size of its
-/// responses is known. The caller runs it on another thread. Without it, the hub visits all events itself,
-/// once for each watcher.
+/// responses is known. The caller runs it on another thread. Without the prefix sums, the hub visits all
+/// events itself, once for each watcher.
 #[derive(Debug)]
 pub struct Measurement(LongEvents);
 
@@ -41,8 +41,8 @@ impl Measurement {
         if queued.delivery.events.len() <= MANY_EVENTS {
             return None;
         }
-        // The events of the next response: the whole delivery, or only its next revision if the stream keeps
-        // up.
+        // The first of the `parts` has the events of the next response: the whole delivery, or only its next
+        // revision if the stream keeps up.
         let delivery = queued.parts(open.is_behind).first()?;
         if delivery.events.len() <= MANY_EVENTS {
             return None;
@@ -133,8 +133,9 @@ impl LongEvents {
             return self.take_until(fits);
         }
         let first = events.revision(self.left.start).main;
-        // The part ends where the revision of the first event that does not fit begins, but not before the
-        // end of the first revision.
+        // `fits` is the position of the first event that does not fit. The split is at the start of that
+        // event's revision, but not before the end of the first revision. `before` returns the position at
+        // which a revision starts.
         let end = events.before(events.revision(fits).main.max(first + 1));
         self.take_until(end.min(self.left.end))
     }

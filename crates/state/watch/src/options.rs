@@ -18,8 +18,9 @@ pub struct Options {
     pub response_bytes: usize,
     /// Maximum number of events of a response with several revisions.
     pub response_events: usize,
-    /// The encoded size of a response, in bytes, from which it is split for watchers with `fragment`: the
-    /// request size limit plus etcd's allowance for gRPC, 512 KiB.
+    /// For watchers that have set `fragment`, a response is split once its encoded size reaches this many
+    /// bytes. The default is the request size limit (1.5 MiB) plus etcd's allowance for gRPC's overhead (512
+    /// KiB).
     pub fragment_bytes: usize,
     /// Approximate number of rows that one step through history reads. It limits how long a step blocks the
     /// thread.
@@ -32,11 +33,11 @@ pub struct Options {
     /// Number of frames after which a stream's unsynced watchers get a step, even if the stream always has
     /// something to send.
     pub frames_per_step: usize,
-    /// Number of queued control responses (created, canceled, progress) from which no further requests of a
-    /// stream are read.
+    /// While a stream has at least this many queued control responses (created, canceled, progress), no
+    /// further requests are read from it.
     pub control_backlog: usize,
-    /// The time between two progress notifications to an idle watcher. Every stream adds up to a tenth of it,
-    /// so that streams opened together do not notify together.
+    /// The time between two progress notifications to an idle watcher. Each stream lengthens it by a random
+    /// jitter of at most a tenth, so that streams opened together do not notify together.
     pub progress_interval: Duration,
     /// Whether, for a short time after a progress request, watchers are notified of every new revision: see
     /// [`Hub::send_bursts`](crate::Hub::send_bursts).

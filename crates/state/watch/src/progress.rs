@@ -19,7 +19,8 @@ impl Hub {
         let Some(open) = self.subs.streams.get_mut(stream.0) else { return };
         let revision = current_revision.max(self.revision);
         open.progress_requests.add(revision);
-        // For a short time, watchers with `progress_notify` are notified of every new revision.
+        // The request also begins a *burst*: for a short time, the stream's watchers with `progress_notify`
+        // are notified of every new revision.
         self.begin_burst(stream.0, revision);
         self.respond_to_progress(stream.0);
     }
@@ -52,7 +53,8 @@ impl Hub {
 
     fn notify(&mut self, key: Key) {
         let stream = &mut self.subs.streams[key];
-        // False if the stream has a backlog, or has reported a higher revision in another response.
+        // A stream accepts no notifications while it has a backlog, or if another response has reported a
+        // higher revision than the hub's.
         let accepts_notifications = stream.accepts_notifications(self.revision);
         let mut idle = Vec::new();
         for &watcher in stream.watchers.values().flatten() {
@@ -67,6 +69,7 @@ impl Hub {
             {
                 idle.push(watcher);
             }
+            // The watcher starts the next interval as idle, until it is sent something.
             state.idle = true;
         }
         for watcher in idle {

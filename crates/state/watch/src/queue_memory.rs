@@ -18,8 +18,9 @@ pub(crate) const PLACE_BYTES: usize = 2 * (size_of::<QueuedDelivery>() + size_of
 /// When the list of entries becomes empty, it is freed if its capacity exceeds this.
 const MAX_IDLE_ENTRIES: usize = 64;
 
-/// Invariant: `bytes` is the total weight of the entries with references, and [`PLACE_BYTES`] for each
-/// reference.
+/// Counts the memory of one stream's queues. Each place of a delivery is one *reference* to its entry.
+/// Invariant: `bytes` is the sum of `weight` over the entries that have references, plus [`PLACE_BYTES`] for
+/// each reference.
 #[derive(Debug, Default)]
 pub(crate) struct QueueMemory {
     entries: VecDeque<Entry>,

@@ -15,8 +15,8 @@ pub(crate) struct QueuedDelivery {
     pub(crate) entry: u64,
     /// How many of the delivery's [revisions](Delivery::revisions) have been sent.
     sent: u32,
-    /// The responses that are left for a stream that keeps up: one for each published revision, or one for
-    /// events from history.
+    /// How many more responses this delivery needs if the stream keeps up. Published events need one response
+    /// for each revision, and events from history need one response in total.
     pub(crate) responses: u32,
 }
 
@@ -40,8 +40,8 @@ impl QueuedDelivery {
         }
     }
 
-    /// Records that the first of the [parts](Self::parts) has been sent. Returns its number of events, and by
-    /// how much `responses` has decreased.
+    /// Records that the first of the [parts](Self::parts) has been sent. Returns the number of events in that
+    /// part, and by how much `responses` has decreased.
     pub(crate) fn advance(&mut self, is_behind: bool) -> (usize, u32) {
         let rest = self.parts(is_behind);
         let events = rest[0].events.len();

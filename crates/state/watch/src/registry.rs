@@ -36,7 +36,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Adds matching events. True if they are the first of the batch.
+    /// Records that the events at `positions` are in this group's range, unless its filters drop them.
+    /// `tombstone` is true for deletions. Returns true if they are the group's first hits in this batch.
     fn hit(&mut self, tombstone: bool, positions: Range<usize>) -> bool {
         if positions.is_empty() || !self.filters.pass(tombstone) {
             return false;
@@ -52,8 +53,8 @@ impl Group {
     }
 }
 
-/// The cost of one binary search in packed deletions for a group's range, in lookups of the groups of a
-/// single key.
+/// One binary search for a group's range in packed deletions costs as much as this many lookups, where a
+/// lookup finds the groups that match one key.
 const LOOKUPS_PER_SEARCH: usize = 8;
 
 const NO_GROUP: u32 = u32::MAX;
@@ -117,7 +118,8 @@ impl Registry {
         Slot { group, index: u32::try_from(members.len() - 1).expect("fewer than 2^32 watchers") }
     }
 
-    /// Removes the watcher at a position. If another watcher moves to this position, returns its key.
+    /// Removes the watcher at a position. If another watcher moves to this position, returns that watcher's
+    /// handle.
     pub(crate) fn remove(&mut self, slot: Slot) -> Option<Key> {
         let group = &mut self.groups[slot.group as usize];
         group.members.swap_remove(slot.index as usize);
@@ -187,7 +189,8 @@ impl Registry {
                 Span::Packed(deletions) => (true, deletions.count()),
             };
             match span {
-                // Packed keys are sorted, so a search for each group replaces a lookup for each key.
+                // Packed keys are sorted. So with few groups, one binary search for each group is cheaper
+                // than one lookup for each deleted key.
                 Span::Packed(deletions) if groups.len() * LOOKUPS_PER_SEARCH < count => {
                     for (number, group) in (0..).zip(groups.iter_mut()) {
                         let Range { start, end } = deletions.positions(&group.range);

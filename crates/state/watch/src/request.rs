@@ -14,15 +14,15 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// The number of different sets of filters.
+    /// The number of combinations of the two filters.
     pub(crate) const KINDS: usize = 4;
 
-    /// A number for this set, below [`Filters::KINDS`].
+    /// The index of this combination of filters, which is below [`Filters::KINDS`].
     pub(crate) fn kind(self) -> usize {
         usize::from(self.no_put) + 2 * usize::from(self.no_delete)
     }
 
-    /// Whether an event of this kind reaches the watcher.
+    /// Whether an event reaches the watcher. `tombstone` is true for a deletion, and false for a put.
     pub(crate) fn pass(self, tombstone: bool) -> bool {
         !(if tombstone { self.no_delete } else { self.no_put })
     }

@@ -41,7 +41,7 @@ impl Responder<'_> {
         let mut bytes = 0;
         let mut events = 0;
         // The revision for the response's header.
-        let mut header = 0;
+        let mut header_revision = 0;
         let mut taken = 0;
         for delivery in deliveries.clone() {
             let more = match encoded(delivery) {
@@ -54,18 +54,18 @@ impl Responder<'_> {
                 }
                 Err(failure) => return Err(failure),
             };
-            let full = bytes + more.len() > self.options.response_bytes
+            let exceeds_limits = bytes + more.len() > self.options.response_bytes
                 || events + delivery.events.len() > self.options.response_events;
-            if full && taken > 0 {
+            if exceeds_limits && taken > 0 {
                 break;
             }
             body.append(more);
             bytes += more.len();
             events += delivery.events.len();
-            header = delivery.header(delivery.events.len());
+            header_revision = delivery.header(delivery.events.len());
             taken += 1;
         }
-        let prefix = Prefix::new(self.identity, header, self.watch_id);
+        let prefix = Prefix::new(self.identity, header_revision, self.watch_id);
         let frame = Frame::new(prefix, self.watch_id, events, body);
         if !self.needs_fragments(&frame) {
             return Ok((frame, taken));
@@ -85,21 +85,23 @@ impl Responder<'_> {
         self.request.fragment && frame.events() > 1 && frame.encoded_len() >= self.options.fragment_bytes
     }
 
-    /// Builds the frames of a long delivery. Its previous pairs did not count when the delivery was cut, so
-    /// it is split between revisions again. A revision that is still too long is split into fragments, if the
-    /// watcher accepts them.
+    /// Builds the frames of a long delivery. The delivery's size was limited without counting its previous
+    /// pairs, so it may exceed one response, and is split here between revisions. A revision that is still
+    /// too long is split into fragments, if the watcher accepts them.
     fn split_long(&self, delivery: &Delivery, mut long: LongEvents) -> VecDeque<Frame> {
         let mut frames = VecDeque::new();
         while long.events() > 0 {
             let mut part = long.take_revisions(self.options.response_bytes);
+            // `part.left` is the range of the part's events in the delivery. `header` returns the header
+            // revision for a response that ends with them.
             let prefix = Prefix::new(self.identity, delivery.header(part.left.end), self.watch_id);
             let whole = Frame::long(prefix, self.watch_id, part.clone());
             if !self.needs_fragments(&whole) {
                 frames.push_back(whole);
                 continue;
             }
-            // The bytes for the events of a fragment, which must stay strictly below the limit with its
-            // prefix.
+            // The bytes that are left for the events of a fragment. The whole fragment, prefix included, must
+            // stay strictly below `fragment_bytes`.
             let room = self.options.fragment_bytes.saturating_sub(prefix.fragment().as_ref().len() + 1);
             while part.events() > 0 {
                 let fragment = part.take_events(room);

@@ -45,7 +45,7 @@ impl Hub {
     /// Like [`Hub::next`], but does not perform a step through history, even if one is due.
     ///
     /// # Errors
-    /// As [`Hub::next`], for previous pairs.
+    /// As [`Hub::next`]. History is read here only for the previous pairs of events.
     pub fn next_without_catch_up(
         &mut self,
         stream: StreamId,
@@ -60,7 +60,8 @@ impl Hub {
         let open = &mut self.subs.streams[key];
         open.is_within_response = frame.as_ref().is_some_and(Frame::is_fragment);
         open.since_step += usize::from(frame.is_some());
-        // Once the stream is empty, the next queued response must report it to the caller again.
+        // Once the stream has nothing left to send, the flag is cleared, so that the next queued response
+        // makes `Hub::take_woken` return the stream again.
         open.is_woken = open.has_more();
         Ok(frame)
     }
@@ -162,7 +163,8 @@ impl Subscriptions {
         let Some(watcher) = self.watchers.get_mut(key) else { return Ok(None) };
         let open = &mut self.streams[stream];
         let is_behind = open.is_behind;
-        // Only events that were queued before the next response without events may be sent now.
+        // Only events that were queued before the stream's next barrier (a response without events) may be
+        // sent now. `barriers` counts the barriers that were queued before an item.
         let barrier = open.queue.front().map_or(open.barriers, |(barriers, _)| *barriers);
         let due = watcher.queue.iter().take_while(|queued| queued.position.barriers <= barrier);
         let parts =

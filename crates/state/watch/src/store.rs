@@ -1,4 +1,7 @@
-//! Reads history from the store.
+//! Implements [`History`], through which unsynced watchers read past events, for `mvcc`'s [`Store`].
+//! `short_events` is `events` with a strict memory limit. `rare_events` finds the events of seldom-changed
+//! keys by the index, and returns `None` if that would be slower, or if more than about `budget` keys have
+//! changed.
 
 use std::ops::{Range, RangeInclusive};
 

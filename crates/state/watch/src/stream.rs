@@ -12,8 +12,8 @@ use crate::turns::Turns;
 use crate::unsynced::Unsynced;
 
 /// The state of one stream. Invariants:
-/// * All watchers that a progress item in `queue` covers were synced at its revision, and it is sent after
-///   all their events up to that revision.
+/// * A progress item in `queue` reports on watchers that were all synced at the item's revision. The item is
+///   sent after all their events up to that revision.
 /// * A response without events is sent before all events that were queued after it. Otherwise its revision
 ///   would go backwards.
 /// * A response without events is sent after all events that were queued before it, unless the stream is
@@ -36,15 +36,16 @@ pub(crate) struct Stream {
     pub(crate) turns: Turns,
     /// Whether the client reads too slowly, and so gets several revisions per response.
     pub(crate) is_behind: bool,
-    /// The number of responses with events that are left to send, if the stream keeps up.
+    /// The number of responses that the queued events need while the stream keeps up, with one response per
+    /// revision and watcher.
     pub(crate) waiting: usize,
     /// The highest revision of the published events that were ever queued.
     pub(crate) last_published: i64,
     /// The number of responses without events that were ever queued. Each acts as a barrier: events that were
     /// queued before and after it are sent in separate responses.
     pub(crate) barriers: u64,
-    /// The highest revision in a control response. It may be ahead of the hub; no progress below it is
-    /// reported.
+    /// The highest revision in a response that has created, refused or canceled a watcher. That revision may
+    /// be ahead of the hub's. No progress below that revision is reported.
     pub(crate) control_revision: i64,
     /// Whether the queue may contain an [`Item::Progress`].
     pub(crate) may_have_progress: bool,
@@ -56,15 +57,16 @@ pub(crate) struct Stream {
     /// The memory of the events in the watchers' queues.
     pub(crate) memory: QueueMemory,
     pub(crate) unsynced: Unsynced,
-    /// The most memory for the events of a step, if there is a limit.
+    /// The most memory for the events of one step through history, if there is a limit.
     pub(crate) step_limit: Option<usize>,
-    /// The group whose next step through history the caller must read, and the reason.
+    /// The group whose next step through history the caller must read, and the reason why the hub does not
+    /// read that step itself.
     pub(crate) deferred: Option<(Key, Reason)>,
     pub(crate) progress_requests: ProgressRequests,
     /// The number of control responses in `queue`.
     pub(crate) controls: usize,
-    /// Whether [`Hub::take_woken`](crate::Hub::take_woken) has returned the stream, or will, since it was
-    /// last empty.
+    /// Whether the stream was marked as having something to send since it was last empty.
+    /// [`Hub::take_woken`](crate::Hub::take_woken) returns a marked stream once.
     pub(crate) is_woken: bool,
     /// Frames sent since the last step through history.
     pub(crate) since_step: usize,
@@ -126,21 +128,21 @@ impl Item {
 pub(crate) struct ProgressRequests {
     /// The minimum revision of each response, and the number of requests that it serves.
     requests: VecDeque<(i64, u64)>,
-    /// The watchers whose minimum progress revision (`Watcher::floor`) was above the hub's revision at their
-    /// creation, counted by that revision. No request gets its response until the hub has reached all of
-    /// them.
+    /// A watcher's *floor* is the lowest revision that progress may report to it. This map has the floors
+    /// that were above the hub's revision when their watchers were created, each with the number of those
+    /// watchers. No request gets its response until the hub has reached all these floors.
     floors: BTreeMap<i64, usize>,
 }
 
 impl ProgressRequests {
-    /// Maximum number of different revisions; further requests share the last one.
+    /// The most entries in `requests`. Further requests are merged into the last entry.
     const DISTINCT: usize = 64;
 
     /// Adds a request whose response must report at least the revision `floor`.
     pub(crate) fn add(&mut self, floor: i64) {
-        let full = self.requests.len() >= Self::DISTINCT;
+        let is_queue_full = self.requests.len() >= Self::DISTINCT;
         match self.requests.back_mut() {
-            Some((last, times)) if full || *last >= floor => {
+            Some((last, times)) if is_queue_full || *last >= floor => {
                 *last = floor.max(*last);
                 *times += 1;
             }

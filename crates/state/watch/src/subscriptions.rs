@@ -27,7 +27,8 @@ pub(crate) struct Subscriptions {
     pub(crate) synced: Registry,
     /// Streams with watchers that receive progress notifications, by the time of the next one.
     pub(crate) deadlines: BTreeSet<(Duration, Key)>,
-    /// The summary of the watched keys, by which the applying thread decides whether to wake this hub.
+    /// A summary of the watched keys, by which the thread that applies writes to the store decides whether to
+    /// wake this hub.
     pub(crate) interest: Arc<Interest>,
     /// The streams that have new responses and were not reported to the hub's caller yet.
     pub(crate) woken: Vec<StreamId>,
@@ -104,7 +105,8 @@ impl Subscriptions {
         }
     }
 
-    /// Removes a watcher and its queue. The caller must remove or keep its ID in the stream's map.
+    /// Removes a watcher and its queue. The watcher's ID stays in the stream's map of watch IDs, and the
+    /// caller decides whether to remove it there.
     pub(crate) fn remove_watcher(&mut self, key: Key) {
         self.unregister(key);
         let Some(watcher) = self.watchers.remove(key) else { return };
@@ -117,7 +119,8 @@ impl Subscriptions {
             self.counts.pending_events -= queued.unsent_events();
             self.counts.pending_bytes -= stream.memory.release(queued);
         }
-        // Progress requests no longer wait for the hub to reach this watcher's first revision.
+        // A watcher's `floor` is the lowest revision that a progress response may report to it. The stream's
+        // progress requests no longer wait for the hub to reach this watcher's floor.
         stream.progress_requests.remove_floor(watcher.floor);
         if watcher.request.progress_notify {
             stream.notify_watchers -= 1;

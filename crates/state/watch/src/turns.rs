@@ -1,9 +1,10 @@
 //! The order in which the watchers of one stream send their events.
 //!
 //! Each watcher with queued events has one turn, and sends one response in it. While the stream keeps up,
-//! that turn is at the [`Position`] of the watcher's next event, so no header is ahead of another synced
-//! watcher's events. While the stream is behind, a watcher that has had its turn goes to the back, so a
-//! watcher with few events waits for at most one response of each other watcher.
+//! that turn is at the [`Position`] of the watcher's next event, so no response has a header revision above
+//! that of an event which another synced watcher has yet to send. While the stream is behind, a watcher that
+//! has had its turn goes to the back, so a watcher with few events waits for at most one response of each
+//! other watcher.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,8 +16,9 @@ use crate::arena::Key;
 pub(crate) struct Position {
     /// The number of responses without events that were queued before these events.
     pub(crate) barriers: u64,
-    /// The revision of the events. Events from history get the revision after the last published one that was
-    /// queued, so that they delay no published event.
+    /// The revision of the events. Events from history do not use their own, older revision, with which they
+    /// would overtake published events. They get the revision of the last published event that was queued,
+    /// plus one.
     pub(crate) revision: i64,
 }
 

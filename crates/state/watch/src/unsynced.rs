@@ -1,8 +1,9 @@
 //! Unsynced watchers of one stream, grouped by their position in history.
 //!
 //! Each group reads history once for all its members. Groups that reach the same position are merged. Steps
-//! alternate between the lowest group and the highest one, which is the first to be synced: so a watcher that
-//! is a few revisions behind does not wait for a watcher that is half a million revisions behind.
+//! alternate between the group with the lowest position and the group with the highest position, which is the
+//! closest to being synced. So a watcher that is a few revisions behind does not wait for a watcher that is
+//! half a million revisions behind.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +57,8 @@ impl Unsynced {
 
     /// A group above `from` and up to `to`, if there is one.
     pub(crate) fn between(&self, from: i64, to: i64) -> Option<Key> {
-        // The range is kept from being reversed, which would panic. The filter then applies the real bound.
+        // `BTreeMap::range` panics if its end is below its start, so the end is raised to at least
+        // `from + 1`. The filter then applies the real bound `to`.
         self.order.range(from + 1..=to.max(from + 1)).next().filter(|&(&at, _)| at <= to).map(|(_, &key)| key)
     }
 

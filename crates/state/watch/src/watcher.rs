@@ -11,8 +11,8 @@ use crate::request::WatchRequest;
 ///
 /// Invariants:
 ///
-/// - If `queue` is not empty, the watcher has one turn in its stream, not before the position of the first
-///   element.
+/// - If `queue` is not empty, the watcher has exactly one turn in its stream's sending order. That turn is
+///   not earlier than the place in this order where the first unsent event of `queue` belongs.
 /// - All events in `queue` are older than events that will be added.
 /// - The watcher is registered as `sync` describes, and nowhere else.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) enum SyncState {
     Synced(Slot),
     /// The watcher reads history, together with the other members of its group.
     Unsynced { group: Key, slot: Slot },
-    /// The watcher gets no events. It is being moved between registries, or its next revision was compacted
-    /// and it is canceled once its queue is sent.
+    /// The watcher gets no events, for one of two reasons. Either it is being moved between registries, or
+    /// its next revision was compacted. In the second case it is canceled once its queue is sent.
     Unregistered,
 }

@@ -1,7 +1,9 @@
 //! Groups problems for display, so that one cause gives one entry.
 //!
 //! A problem's *reporter* is the process that has listed it, and its *subjects* are the members or replicas
-//! that it is about. Its `rank` is its severity.
+//! that it is about. Its `name` identifies its [`Kind`], and its `rank` is its severity. A [`Report`] holds
+//! the overview of one process, or the reason why there is none. A process *is up* if it has responded, or if
+//! any member has a working link to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,22 +42,23 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         let absorbed_kinds = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
         for part in found.extract_if(.., |one| one.is(&absorbed_kinds)) {
             // The text about a member that is down gives advice that assumes a quorum. So that text is left
-            // out if the entry has details that can be shown instead.
-            let is_absent = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
-            outage.details.extend((!is_absent || part.details.is_empty()).then(|| part.line()));
+            // out if `part` has details that can be shown instead.
+            let is_down = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
+            outage.details.extend((!is_down || part.details.is_empty()).then(|| part.line()));
             outage.details.extend(part.details);
         }
         found.insert(0, outage);
     }
     if let Some(at) = found.iter().position(|one| one.is(&[Kind::QuotaReached])) {
-        let mut full = found.remove(at);
+        let mut quota = found.remove(at);
         found.retain(|one| !one.is(&[Kind::QuotaNearlyReached]));
-        full.details.extend(describe_quota_alarms(reports));
+        quota.details.extend(describe_quota_alarms(reports));
         let absorbed_kinds = [Kind::NotCompacted, Kind::TenantShortOfSpace];
-        full.details.extend(found.extract_if(.., |one| one.is(&absorbed_kinds)).map(|one| one.line()));
-        found.insert(0, full);
+        quota.details.extend(found.extract_if(.., |one| one.is(&absorbed_kinds)).map(|one| one.line()));
+        found.insert(0, quota);
     }
-    // Nothing else can be repaired without a leader.
+    // A missing leader comes first within its severity, because nothing else can be repaired without a
+    // leader.
     found.sort_by_key(|one| (one.problem.rank(), !one.is(&[Kind::NoLeader])));
     found.into_iter().map(Entry::finish).collect()
 }
@@ -169,7 +172,7 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
 }
 
 /// If a member has sent no overview, adds the reason: to the entry about its lost connection, or else as an
-/// entry of its own.
+/// entry of its own. Does nothing if `report` has an overview.
 fn add_missing_overview<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
     let Err(why) = report.overview else { return };
     let is_about = |one: &Entry| one.is(&ABOUT_PEER) && one.subjects.contains(report.name);

@@ -11,25 +11,27 @@ use crate::problems::Kind;
 /// After this many seconds without a report, a replica counts as silent, and may have been replaced.
 const SILENT_SECONDS: f64 = 4.0;
 
-/// The newest report of each replica, by ID and name, since copies of a data directory share an ID.
+/// The newest report of each replica that has not been replaced. The map's key has the name besides the ID,
+/// since copies of a data directory share an ID.
 pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str), &'a Replica> {
     let mut replicas: BTreeMap<(u64, &str), &Replica> = BTreeMap::new();
     for replica in overviews.iter().flat_map(|one| &one.replicas) {
         let known = replicas.entry((replica.id, &replica.name)).or_insert(replica);
         *known = if replica.silence < known.silence { replica } else { known };
     }
-    // Drop silent replicas that were replaced. One that was promoted, or restarted without its data,
-    // reappears with the same name and another ID. One that a Kubernetes Deployment has replaced shares its
-    // client URL with its successor.
+    // Drop silent replicas that another process has replaced. A replica that was promoted to a member, or
+    // restarted without its data, reappears with the same name and another ID. If a Kubernetes Deployment has
+    // replaced a replica, the new replica has the same client URL.
     let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT_SECONDS));
-    let has_successor = |silent: &Replica| {
+    let is_replaced = |silent: &Replica| {
         let is_shared = |url: &String| !url.contains("//localhost:") && silent.client_urls.contains(url);
-        // A process with the same name has sent an overview, or a reporting replica has the same name or
-        // client URL. A `localhost` URL identifies no machine.
+        // The replica is replaced if a process with its name has sent an overview, or if a reporting replica
+        // has its name or one of its client URLs. A `localhost` URL does not count, because it identifies no
+        // machine.
         overviews.iter().any(|one| one.name == silent.name)
             || reporting.iter().any(|one| one.name == silent.name || one.client_urls.iter().any(is_shared))
     };
-    replicas.retain(|_, replica| replica.silence < SILENT_SECONDS || !has_successor(replica));
+    replicas.retain(|_, replica| replica.silence < SILENT_SECONDS || !is_replaced(replica));
     replicas
 }
 

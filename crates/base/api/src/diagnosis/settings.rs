@@ -23,8 +23,8 @@ struct Process<'a> {
 }
 
 impl<'a> Process<'a> {
-    /// The process with the overview `own`, whose `clock` is in milliseconds and whose `started` is in
-    /// seconds since 1970.
+    /// Describes a process by `own`, its overview of itself. There, `clock` is the current time in
+    /// milliseconds since 1970, and `started` is the start time in seconds since 1970.
     fn of(name: &'a str, own: &'a OverviewResponse) -> Self {
         Process {
             name,
@@ -33,6 +33,7 @@ impl<'a> Process<'a> {
         }
     }
 
+    /// The settings as pairs of flag and value.
     fn values(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.settings.iter().filter_map(|setting| setting.split_once('='))
     }

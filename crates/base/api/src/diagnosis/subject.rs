@@ -62,15 +62,16 @@ pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) 
     problem.subject = name;
 }
 
-/// Whether a problem is about a link, so that either end may be at fault. A lost link to a member that is
-/// down does not count.
+/// Whether a problem is about a link, so that either end may be at fault. A lost or stalling link to a member
+/// that is down does not count. A differing secret always counts.
 fn is_link_problem(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
     let is_up = || reports.iter().any(|one| one.name == problem.subject && one.is_up(reports));
     let is_of_link = LINK_PROBLEMS.iter().any(|kind| problem.is(*kind));
     is_of_link && problem.subject != reporter && (problem.is(Kind::SecretDiffers) || is_up())
 }
 
-/// The end of a faulty link that has more faulty links than the other end.
+/// Of the two members at the ends of the link in `problem`, the one with more faulty links. None if both have
+/// equally many.
 fn culprit<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Option<&'a str> {
     let count = |name| far_ends(name, problem, reports).len();
     match count(reporter).cmp(&count(&problem.subject)) {

@@ -3,7 +3,9 @@
 //! A *window* has the measurements of all processes for 30 seconds. Members send each other *probes* to
 //! measure their links. A probe is *slow* if its round trip is long, *late* if it is delayed as by a lost
 //! packet, and *failed* if it gets no response. Once a process has a cause, it is *explained*, and the later
-//! checks skip it. `is_newest` is true for the current window.
+//! checks skip it. A *finding* is a reported cause, and its *subject* names the processes concerned. A window
+//! *is slow* if some process had a notable share of slow requests in it. `is_newest` is true for the current
+//! window.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use crate::activity::shown_duration;
 use crate::cairnpb::LinkActivity;
 use crate::cairnpb::request_group::Reason;
 
-/// The subject of a finding that is about all members alike.
+/// The subject of a finding that applies equally to all members.
 const ALL_MEMBERS: &str = "all";
 
 const CHECK_CPU: &str =
@@ -44,6 +46,9 @@ pub(super) fn find_absent(window: &mut Window<'_>, is_newest: bool) {
     }
     let peers = members.iter().flat_map(|one| &one.activity.links).map(|link| link.peer.as_str());
     for peer in BTreeSet::from_iter(peers) {
+        // `is_absent`: all other members are disconnected from the peer now. `was_absent`: none of them has
+        // probed it without a failure in this window. `has_reported`: the window has the peer's own
+        // measurements.
         let mut others = members.iter().filter(|one| one.name() != peer);
         let is_absent =
             is_newest && others.clone().all(|one| one.process.disconnected.iter().any(|name| name == peer));
@@ -157,11 +162,13 @@ pub(super) fn find_cpu_shortage(window: &mut Window<'_>) {
     }
 }
 
-/// Whether the slow syncs of a process fill a tenth of the time or, with few writes, are half of its syncs.
+/// Whether the slow WAL syncs of a process fill a tenth of the time, or number at least five and half of its
+/// syncs. The second test is for a process with few writes.
 fn has_slow_disk(one: &Measured<'_>) -> bool {
     let activity = one.activity;
     let are_most_syncs_slow = activity.slow_syncs >= 5 && 2 * activity.slow_syncs >= activity.syncs;
-    // A process that lacks CPU time is at times slow to notice the end of a sync.
+    // A starved process sometimes notices the end of a sync late, so the time of its slow syncs is no
+    // evidence against its disk.
     are_most_syncs_slow || !is_starved(one) && one.per_second(activity.slow_sync_seconds) >= 0.1
 }
 
@@ -238,8 +245,8 @@ pub(super) fn find_bad_links(window: &mut Window<'_>, is_newest: bool) {
     let has_fast_link = members.iter().flat_map(|one| &one.activity.links).any(is_fast);
     let is_long_round_trip_fault =
         window.is_slow() && (has_fast_link || members.iter().all(|one| cpu_wait(one) < 0.1));
-    // Skip the links of a member whose probes are delayed for another reason. Every cause except a slow disk
-    // delays them.
+    // Skip the links of a member whose probes are delayed by something other than the network. That is a
+    // member that is starved or busy, or one that is explained by any cause except a slow disk.
     let delays_probes = |name: &str| {
         let has_disk_finding =
             |subject: &str| window.findings.iter().any(|one| one.cause == "disk" && one.subject == subject);
@@ -294,6 +301,7 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
     let busiest = window.all.iter().copied().max_by_key(|one| one.activity.requests);
     let leader_changes = members.iter().map(|one| one.activity.leader_changes).max().unwrap_or(0);
     let slow_replica = window.all.iter().copied().find(|one| {
+        // A *stage* is a step of a request. `ranked` lists the stages with the longest first.
         let longest_stage = one.activity.stages.unwrap_or_default().ranked()[0].0;
         // A replica's requests always need an extra hop, so noise alone makes a few of them slow. Require
         // that most are.
@@ -301,8 +309,8 @@ pub(super) fn find_general_causes(window: &mut Window<'_>) {
         one.process.is_replica && one.is_slow() && are_most_slow && longest_stage == "quorum"
     });
     if let Some(one) = busiest.filter(|one| is_busy(one) && !is_starved(one)) {
-        // The groups of `Reason::Sample` are a sample of all requests by client, with the busiest client
-        // first.
+        // A process samples its requests, and groups the sample by client. `groups_of(Reason::Sample)`
+        // returns these groups, with the busiest client first.
         let heaviest = one.activity.groups_of(Reason::Sample).next().and_then(|group| group.client.as_ref());
         let from = heaviest.map(|client| format!(" Client {client} sends the most.")).unwrap_or_default();
         let rate = one.per_second(one.activity.requests as f64);

@@ -1,8 +1,9 @@
 //! Finds the causes of slow requests that lie in the requests of clients.
 //!
 //! A *window* has the measurements of all processes for 30 seconds. Each process sums its notable requests in
-//! *groups*, by client, key or error, and by the [`Reason`] for recording them. Once a process has a cause,
-//! it is *explained*, and the later checks skip it.
+//! *groups*, by client, key or error, and by the [`Reason`] for recording them. Once a check has found a
+//! cause at a process, that process is *explained*. The checks that judge by the duration of requests skip
+//! such a process.
 
 use super::{Measured, Window};
 use crate::activity::shown_duration;
@@ -71,7 +72,8 @@ impl SummedGroup<'_> {
     }
 }
 
-/// The heaviest groups of a reason, summed over `processes`.
+/// The groups of a reason, summed over `processes`, the heaviest first. Depending on the reason, a group's
+/// weight is its number of requests, its bytes or its total duration.
 fn sum_groups<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<SummedGroup<'a>> {
     let mut all: Vec<SummedGroup<'a>> = Vec::new();
     for &process in processes {
@@ -89,8 +91,8 @@ fn sum_groups<'a>(processes: &[Measured<'a>], reason: Reason) -> Vec<SummedGroup
     all
 }
 
-/// Finds clients whose lists are large and frequent. Many clients can be the cause together, and the heaviest
-/// is then named.
+/// Finds clients whose lists are large and frequent. The bytes of all clients count together, and the report
+/// names the client that has listed the most bytes.
 pub(super) fn find_large_lists(window: &mut Window<'_>) {
     for (reason, manner, next_step) in [
         (
@@ -107,11 +109,11 @@ pub(super) fn find_large_lists(window: &mut Window<'_>) {
         let all = sum_groups(&window.all, reason);
         let Some(heaviest) = all.first() else { continue };
         let bytes: i64 = all.iter().map(|one| one.group.bytes).sum();
-        let is_heavy = |one: &SummedGroup<'_>| {
+        let keeps_busy = |one: &SummedGroup<'_>| {
             let is_explained = one.by.iter().all(|process| window.explained.contains(process.name()));
             !is_explained && one.per_second(one.group.seconds) >= NOTABLE_SHARE
         };
-        if heaviest.per_second(bytes as f64) < LIST_BYTES_PER_SECOND && !is_heavy(heaviest) {
+        if heaviest.per_second(bytes as f64) < LIST_BYTES_PER_SECOND && !keeps_busy(heaviest) {
             continue;
         }
         let group = &heaviest.group;
@@ -151,7 +153,7 @@ pub(super) fn find_hot_keys(window: &mut Window<'_>) {
         let group = &hottest.group;
         let rate = hottest.per_second(group.requests as f64);
         // A key is hot only if it stands out: many keys that are about equally busy are an even load.
-        // The comparison is with the first key after the `MAX_SUBJECTS` busiest.
+        // So the busiest key needs twice the requests of the key that follows the `MAX_SUBJECTS` busiest.
         let stands_out = all.get(MAX_SUBJECTS).is_none_or(|other| group.requests >= 2 * other.group.requests);
         if rate >= min_rate && stands_out {
             let text = format!(
@@ -165,7 +167,8 @@ pub(super) fn find_hot_keys(window: &mut Window<'_>) {
     }
 }
 
-/// Finds requests that are slow by their own size or kind, at processes that have no other cause.
+/// Finds requests that spend long in one stage of their processing, such as applying, reading or sending.
+/// Only processes that are not explained yet are checked.
 pub(super) fn find_slow_stages(window: &mut Window<'_>) {
     let unexplained = window.unexplained();
     for (reason, cause, what, next_step) in [

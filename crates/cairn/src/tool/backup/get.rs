@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::{argument, block_on, described, store, wanted};
 use crate::tool::print::Format;
 
+/// Writes the keys to standard output itself, and so returns an empty text for the caller to print.
 pub(super) fn get(call: &Call) -> Result<String, Failure> {
     let key = argument(call)?;
     let is_set = |flag| call.flags.is_set(flag);
@@ -22,7 +23,9 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     }
     let bytes = go_compat::text::bytes(key);
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
+    // The state that `--at` and `--timeline` select.
     let wanted = wanted(call)?;
+    // The directory or bucket of the backups.
     let store = store(call)?;
     // `report_caveats` prints why the selected state may not be the expected one.
     let (cluster, state, pairs) = block_on(async || {

@@ -45,8 +45,10 @@ struct Restorable {
     timeline: Timeline,
     /// The timeline's manifests, each truncated at its first unusable increment.
     backups: Vec<Manifest>,
+    /// The first and the last state of each range of consecutive states that can be restored.
     ranges: Vec<(Moment, Moment)>,
-    /// The gaps in the timeline. They are listed only for a latest timeline, as its leader reports them.
+    /// The revisions that cannot be restored. They are listed only if the timeline is *latest*, which means
+    /// that no other timeline with backups has replaced it.
     gaps: Vec<Gap>,
 }
 
@@ -59,11 +61,12 @@ impl Listing {
             let defects = catalog.known_defects(&timeline);
             let intact = timeline.manifests().filter(|manifest| !defects.contains_key(&manifest.full.name));
             let mut backups: Vec<Manifest> = intact.cloned().collect();
+            // A manifest's `log` is its list of increments.
             for Manifest { log, .. } in &mut backups {
                 log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
             }
-            // A timeline is *latest* if no other one with backups has replaced it. A later one may still have
-            // begun.
+            // Even after a latest timeline, another one may have begun that has no backup yet. `successor`
+            // returns the revision at which that other timeline began.
             if let Some(revision) = catalog.successor(&timeline).filter(|_| timeline.is_latest) {
                 problems.push(format!(
                     "a later timeline began at revision {revision}, for example with a restore, and has no \
@@ -106,6 +109,7 @@ impl Listing {
                 let parent = parent.map(|parent| {
                     format!(", from revision {} of timeline {}", parent.revision, parent.timeline)
                 });
+                // An operator retires a timeline so that restores ignore it.
                 let which = match (timeline.is_latest, timeline.is_retired) {
                     (true, _) => "latest",
                     (_, true) => "retired",
@@ -153,6 +157,7 @@ impl Listing {
         };
         let backups: Vec<&Manifest> = self.timelines.iter().flat_map(|one| &one.backups).collect();
         let timelines: Vec<Value> = self.timelines.iter().map(timeline).collect();
+        // In the JSON output, the list of timelines has the key `lives`.
         json!({ "cluster": self.cluster, "backups": backups, "lives": timelines, "problems": self.problems })
     }
 }

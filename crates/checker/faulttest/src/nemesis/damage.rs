@@ -20,8 +20,8 @@ use crate::schedule::{Fault, ScheduledFault};
 const BLOCK: usize = 4_096;
 
 impl Nemesis<'_> {
-    /// Stops the target members, damages their files, and restarts them. They are replaced afterwards even if
-    /// they serve, because undetected damage could otherwise accumulate on a majority.
+    /// Stops the target members, damages their files, and restarts them. The targets are replaced afterwards
+    /// even if they serve, because undetected damage could otherwise accumulate on a majority.
     pub(super) async fn damage(
         &self,
         scheduled: ScheduledFault,
@@ -31,7 +31,8 @@ impl Nemesis<'_> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
         // Raft assumes that voters forget nothing. So the other members must first have every entry that the
         // targets have acknowledged. `agreed_id` makes a linearizable request at each remaining member, so
-        // its success shows that they have all committed entries.
+        // its success shows that each of them has every committed entry. `retry` uses the text and the target
+        // only for its error message.
         self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
             .await?;
         let result = self.run_damaged(scheduled, targets, random).await;
@@ -101,8 +102,8 @@ fn choose_file(directory: &Path, is_requested: bool, random: &mut Random) -> Res
     Ok(random.pick(&files))
 }
 
-/// Truncates a file or flips some of its bits, and returns a description of the damage. Only non-zero bytes
-/// are chosen, because most of a file can be preallocated space.
+/// Truncates a file or flips some of its bits, and returns a description of the damage. The damage is placed
+/// only at non-zero bytes, because most of a file can be preallocated space.
 fn damage_file(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();

@@ -27,20 +27,22 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Removes members while they run and have clients, and then adds as many.
+    /// Shrinks the cluster and grows it again: removes members while they run and have clients, and later
+    /// adds as many new members.
     pub(super) async fn resize(&self, scheduled: ScheduledFault, targets: &[usize]) -> Result<()> {
         let Self { run, cluster, .. } = self;
         for &index in targets {
             cluster.set_membership(run, index, MembershipState::Removed);
             self.remove(index).await?;
         }
-        // The removed members keep running for a while. They may not know of their removal, or be restarted,
-        // and must not serve their stale data.
+        // The removed members keep running for a while, to test that they do not serve their stale data. That
+        // must hold even for a member that has not learned of its removal, or that is restarted.
         run.sleep_unless_stopped(scheduled.length).await;
         targets.iter().for_each(|&index| cluster.retire(run, index));
         for &index in targets {
-            // A lone member would lose its quorum if a second voter were added before it has started, so it
-            // gets a learner. Otherwise the seed decides.
+            // A lone member would lose its quorum if a second voter were added before it has started, so the
+            // new member joins as a learner. In a larger cluster, the seed decides between a learner and a
+            // voter.
             self.add(index, cluster.regular().len() == 1 || scheduled.seed.is_multiple_of(2)).await?;
         }
         Ok(())
@@ -86,8 +88,9 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Retries `attempt` until it succeeds. Gives up once no process or network fault has been active for
-    /// [`RECOVERY`]. `verb` and `index` name the action and the member in the error.
+    /// Retries `attempt` until it succeeds. Gives up once the cluster has been free of process and network
+    /// faults for [`RECOVERY`], the time in which a healed cluster must serve again. `verb` and `index` name
+    /// the action and the member in the error.
     pub(super) async fn retry<T>(
         &self,
         verb: &str,
@@ -114,8 +117,9 @@ impl Nemesis<'_> {
         Ok(list.members.into_iter().find(|member| member.peer_ur_ls == urls))
     }
 
-    /// Queries all regular members. Returns the first that responds, which therefore reaches a quorum, and
-    /// its member list's entry for `index`.
+    /// Requests the member list from all regular members. Returns the index of the first member that
+    /// responds, and the entry for `index` in its list. The request is linearizable, so that member can reach
+    /// a quorum.
     async fn first_member_entry(&self, index: usize) -> Result<(usize, Option<Member>)> {
         let query = |via| Box::pin(async move { anyhow::Ok((via, self.member_entry(via, index).await?)) });
         Ok(select_ok(self.cluster.regular().into_iter().map(query)).await?.0)

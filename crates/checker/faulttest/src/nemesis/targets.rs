@@ -20,6 +20,7 @@ impl Nemesis<'_> {
         let cluster = self.cluster;
         let first = random.below(cluster.members);
         let rotated = (first..cluster.members).chain(0..first);
+        // The members that are not retired, beginning at a random one.
         let mut members: Vec<usize> = rotated.filter(|&index| cluster.is_present(index)).collect();
         let running: Vec<usize> = (0..cluster.size()).filter(|&index| cluster.is_running(index)).collect();
         let follower = members.iter().copied().find(|index| Some(*index) != leader);
@@ -41,8 +42,8 @@ impl Nemesis<'_> {
                 members.truncate(if fault == Fault::Split { minority.max(2) } else { usize::MAX });
                 members
             }
-            // `replaceable` picks up to that many members, and spares the last one that runs each binary
-            // under test.
+            // `replaceable(members, count)` picks up to `count` members. For each server binary under test,
+            // it spares one member that runs that binary.
             Fault::Replace => cluster.replaceable(members, 1),
             Fault::Bitflip | Fault::Truncate => cluster.replaceable(members, 1 + random.below(minority)),
             // The cluster shrinks to one member only if no other fault overlaps. When one of two members is

@@ -6,7 +6,8 @@ use history_checker::{CheckedRun, Interval, seconds};
 use super::escape;
 use crate::schedule::Fault;
 
-/// The edges of the two plots, in SVG units. The names of the faults are drawn above the latency plot.
+/// The edges of the two plots and the height of each, in SVG units. The names of the faults are drawn above
+/// the latency plot.
 const LEFT: f64 = 52.0;
 const RIGHT: f64 = 1_020.0;
 const LATENCY_TOP: f64 = 70.0;
@@ -38,7 +39,10 @@ struct Point {
     errors: f64,
 }
 
+/// Returns the HTML of both plots. Each plot has two curves, with the CSS classes `main` (median latency;
+/// responses) and `tail` (99th percentile; errors).
 pub(super) fn draw(checked_run: &CheckedRun) -> String {
+    // The duration of the run in nanoseconds: `stopped` is the time at which the clients stopped.
     let length = checked_run.journal.stopped.max(history_checker::SECOND);
     let x = |time: u64| LEFT + (RIGHT - LEFT) * time.min(length) as f64 / length as f64;
     let points = points(checked_run, length, x);
@@ -53,7 +57,8 @@ pub(super) fn draw(checked_run: &CheckedRun) -> String {
             Some((f64::from(*latency).log10() + 4.0) / 5.0)
         });
     }
-    // With distant members the latency curves are high, so the legend goes below them instead of above.
+    // If every point has a latency above 30 ms, as with distant members, the curves are high in the plot. The
+    // legend then goes below the curves instead of above them.
     let is_far = points.iter().filter_map(|point| point.latencies.last()).all(|slowest| *slowest > 0.03);
     let legend_top = LATENCY_TOP + if is_far { HEIGHT - 10.0 } else { 14.0 };
     svg += &legend(legend_top, "Latency", "median", "99th percentile");
@@ -122,7 +127,8 @@ fn bands(checked_run: &CheckedRun, x: impl Fn(u64) -> f64) -> String {
     let mut svg = format!("<path class=tick d='{ticks}'/>");
     let mut label_x = 0.0_f64;
     for fault in &faults {
-        // A fault without its intended effect is drawn too, since it may still have disturbed the clients.
+        // A fault whose injection has failed is drawn too, since the attempt may still have disturbed the
+        // clients.
         let name = escape(&fault.name) + if fault.error.is_some() { " (tried)" } else { "" };
         let left = x(fault.begun);
         let width = (x(fault.ended) - left).max(if faults.len() > MAX_LABELS { 0.3 } else { 3.0 });
@@ -174,7 +180,7 @@ fn legend(y: f64, title: &str, main: &str, tail: &str) -> String {
     )
 }
 
-/// Rounds up to the next of 1, 2, 3, 5, 10, 20 and so on.
+/// Rounds up to 1, 2, 3 or 5 times a power of ten.
 fn round_up(value: f64) -> f64 {
     let decade = 10_f64.powi(value.log10().floor() as i32);
     decade * [1.0, 2.0, 3.0, 5.0].into_iter().find(|factor| factor * decade >= value).unwrap_or(10.0)

@@ -72,7 +72,8 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
     }
 }
 
-/// Reads all lists of a transaction as they are at one revision: together, or one after the other.
+/// Reads all lists of a transaction as they are at one revision. It sends one `Txn` for all lists or, if
+/// `one_by_one` is set, one `Range` for each.
 async fn read(
     connection: &Connection,
     round: &Round,
@@ -98,7 +99,8 @@ async fn read(
     Ok(())
 }
 
-/// Appends to the lists, and returns what the transaction saw.
+/// Applies the operations to the local copies in `lists`. Returns the operations in EDN, each read with the
+/// list that it saw.
 fn execute(lists: &mut Lists, operations: &[Operation]) -> String {
     vector(operations.iter().map(|(key, value)| {
         let (list, _) = lists.entry(*key).or_default();

@@ -34,11 +34,13 @@ pub(super) fn fields(round: &Round, kv: &KeyValue, exists: bool) -> String {
     format!("{} {} {value} {} {}", kv.mod_revision, round.number_of(&kv.key), kv.create_revision, kv.version)
 }
 
+/// Formats the keys that a read has found as an EDN vector, with the [`fields`] of each.
 fn changes(round: &Round, found: &[KeyValue]) -> String {
     vector(found.iter().map(|kv| format!("[{}]", fields(round, kv, true))))
 }
 
-/// Puts one or two keys, or deletes one, without a condition.
+/// The client of the workload `watches`. Until the run stops, it puts and deletes keys without a condition,
+/// and sometimes lists them.
 pub(super) async fn write(mut worker: Worker) {
     while !worker.run.is_stopped() {
         let round = current(&worker.run, Workload::Watches);
@@ -64,6 +66,7 @@ pub(super) async fn write(mut worker: Worker) {
                 (response.deleted > 0).then_some(response.header).ok_or(Rejected)?
             };
             let at = revision(header);
+            // `Done` has the result for the history, and the revision of the response.
             Ok(Done(vector(keys.iter().map(|key| format!("[{at} {key} {value}]"))), Some(at)))
         };
         let invocation = vector(keys.iter().map(|key| format!("[{key} {value}]")));
@@ -88,7 +91,8 @@ pub(super) async fn update(mut worker: Worker) {
             key = worker.random.below(KEYS);
         }
         let name = round.key(key);
-        // A missing key is created. An existing key is updated, or deleted (`None`) in one of three cases.
+        // A missing key is created. An existing key is deleted (`None`) with a probability of 1 in 3, and
+        // otherwise updated.
         let new = (mod_revisions[key] == 0 || !worker.random.one_in(3)).then(|| run.new_value());
         let value = optional(new);
         let mut invocation = format!("{key} {} {value}", mod_revisions[key]);
@@ -97,8 +101,9 @@ pub(super) async fn update(mut worker: Worker) {
             None => RequestDeleteRange(delete(&name)),
         }];
         if new.is_some() && may_abort(&run) && worker.random.one_in(4) {
-            // The read is at the compacted revision, which is still readable, or just below it, which aborts
-            // the transaction.
+            // The transaction also reads at an old revision, chosen at random from two. The revision of the
+            // last compaction is still readable, while a read at the revision before it aborts the
+            // transaction.
             let revision = (run.hints.compacted.get() - worker.random.below(2)).max(1);
             success.push(RequestRange(RangeRequest { revision, ..get(&name) }));
             invocation += &format!(" [:and-read-at {revision}]");

@@ -17,12 +17,13 @@ use crate::worker::{Outcome, Worker, done};
 
 /// The seconds during which a round gets new keys. Its keys are read for twice as long, to observe their
 /// expiry.
-const ROUND: u64 = 10;
+const ROUND_SECONDS: u64 = 10;
 
 /// Repeatedly grants a lease with one key, renews it a few times, and sometimes revokes it.
 pub(super) async fn hold(mut worker: Worker) {
     while !worker.run.is_stopped() {
-        let round = Round::new(&worker.run, Workload::Leases, worker.run.round(ROUND));
+        let round = Round::new(&worker.run, Workload::Leases, worker.run.round(ROUND_SECONDS));
+        // The unique name of the key, which also identifies the lease in the history.
         let name = worker.run.new_value().to_string();
         let ttl = 2 + worker.random.below(2);
         let mut id = 0;
@@ -54,7 +55,7 @@ pub(super) async fn hold(mut worker: Worker) {
 
 /// Sends one keep-alive. The outcome has the new TTL, or is a rejection if the lease no longer exists.
 async fn renew(connection: Connection, id: i64) -> Outcome {
-    let (_open, closed) = tokio::sync::oneshot::channel::<()>();
+    let (_keep_stream_open, closed) = tokio::sync::oneshot::channel::<()>();
     // The request stream stays open until this function returns, because a proxy drops the response if that
     // stream closes first.
     let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending()).take_until(closed);
@@ -69,7 +70,7 @@ async fn renew(connection: Connection, id: i64) -> Outcome {
 /// Repeatedly lists the keys of the current or the previous round.
 pub(super) async fn read(mut worker: Worker) {
     while !worker.run.is_stopped() {
-        let number = worker.run.round(ROUND).saturating_sub(worker.random.below(2));
+        let number = worker.run.round(ROUND_SECONDS).saturating_sub(worker.random.below(2));
         let round = Round::new(&worker.run, Workload::Leases, number);
         // The listing is recorded in the same form as in the workload `set`.
         set::read(&mut worker, &round, "read").await;

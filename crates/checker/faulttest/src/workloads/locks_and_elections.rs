@@ -62,8 +62,8 @@ pub(super) async fn compete(mut worker: Worker, kind: Workload) {
         let resource = Resource::of_this_round(&worker, kind);
         read(&mut worker, &resource).await;
         let Some(key) = acquire(&mut worker, &resource).await else { continue };
-        // After a write that did not succeed, the client stops writing with this token: if the outcome is
-        // unknown, later values could be applied before it.
+        // After a write that did not succeed, the client stops writing with this token: a write with an
+        // unknown outcome may still take effect, and could then overwrite the client's later values.
         let mut may_write = true;
         for _ in 0..=worker.random.below(2) {
             may_write = may_write && write(&mut worker, &resource, &key).await;
@@ -93,6 +93,8 @@ async fn acquire(worker: &mut Worker, resource: &Resource) -> Option<LeaderKey> 
         let lease = connection.call(LeaseGrantRequest { ttl: TTL, id: 0 }).await.map_err(Failed)?.id;
         granted = Some(lease);
         let name = resource.name.clone();
+        // `connection.limit` is the timeout of an ordinary request. Waiting in the queue may last twice as
+        // long.
         let wait = 2 * connection.limit;
         let key = if resource.is_lock {
             // An error counts as a failure, since a client that does not learn its token cannot act as the
@@ -110,8 +112,9 @@ async fn acquire(worker: &mut Worker, resource: &Resource) -> Option<LeaderKey> 
     };
     let has_failed = !worker.operate(&resource.file, function, &value, work).await;
     if let Some(id) = granted.filter(|_| has_failed) {
-        // The lease is revoked because its key would block the queue, for as long as Raft elections keep
-        // extending the lease.
+        // The failed attempt may have left a key in the queue, which blocks the other waiters until the lease
+        // ends. Each new Raft leader extends the lease, so the client revokes it instead of letting it
+        // expire.
         let _ = worker.run.call_any(LeaseRevokeRequest { id }).await;
     }
     acquired

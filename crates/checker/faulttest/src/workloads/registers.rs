@@ -17,7 +17,7 @@ const ROUND: u64 = 5;
 
 /// Runs random operations until the run stops. If `writes` is false, the client only reads.
 pub(super) async fn run(mut worker: Worker, writes: bool) {
-    // With this planted mistake, reads are serializable and so can be stale.
+    // If the mistake `serializable` is planted, reads are serializable and so can be stale.
     let serializable = worker.run.options.plants("serializable");
     // The value that this client has just read, which a compare-and-swap then expects.
     let mut seen: Option<i64> = None;
@@ -25,6 +25,7 @@ pub(super) async fn run(mut worker: Worker, writes: bool) {
         let Round { prefix: key, file } =
             Round::new(&worker.run, Workload::Registers, worker.run.round(ROUND));
         let new = worker.run.new_value().to_string();
+        // A random number from 0 to 7 selects the operation: the first arm that applies wins.
         match (worker.random.below(8), seen.take()) {
             (0..6, Some(old)) if writes => {
                 let value = format!("[{old} {new}]");

@@ -30,8 +30,8 @@ pub(super) async fn run(mut worker: Worker) {
     }
 }
 
-/// Lists the keys of a round, and records their numbers as an operation named `function`. Returns whether the
-/// read succeeded.
+/// Lists the keys of a round, and records the elements that they stand for as an operation named `function`.
+/// Returns whether the read succeeded.
 pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> bool {
     // With this planted mistake, reads can be stale. Final reads stay linearizable, so that a stale one is
     // not mistaken for a lost write.
@@ -44,8 +44,8 @@ pub(super) async fn read(worker: &mut Worker, round: &Round, function: &str) -> 
     worker.operate(&round.file, function, "nil", work).await
 }
 
-/// Records a final read of every set. A failed read is retried at the next endpoint, and all are given up if
-/// one set stays unreadable for [`LONG_TIMEOUT`].
+/// Records a final read of every set. A failed read is retried at the next endpoint, and the remaining sets
+/// are skipped if one set stays unreadable for [`LONG_TIMEOUT`].
 pub(crate) async fn read_all(worker: &mut Worker) {
     let mut endpoints = worker.run.client_endpoints().cycle();
     worker.pinned = endpoints.next();

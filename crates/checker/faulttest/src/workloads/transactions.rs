@@ -25,6 +25,7 @@ const STEPS: u64 = 6;
 type Step = (u64, Option<i64>);
 
 pub(super) async fn run(mut worker: Worker) {
+    // The planted mistake `serializable` makes the reads serializable, so that they can be stale.
     let serializable = worker.run.options.plants("serializable");
     while !worker.run.is_stopped() {
         let round = Round::new(&worker.run, Workload::Transactions, worker.run.round(ROUND));

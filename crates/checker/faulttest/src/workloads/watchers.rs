@@ -76,7 +76,8 @@ pub(super) async fn resume(mut worker: Worker, workload: Workload) {
     }
 }
 
-/// Watches from around the compacted and the current revision, sometimes slowly.
+/// Repeatedly starts a watch near the compacted revision or near the current revision. Some of these watches
+/// leave their stream unread for a while.
 pub(super) async fn watch_near_boundaries(mut worker: Worker) {
     while !worker.run.is_stopped() {
         let round = current(&worker.run, Workload::Kubernetes);
@@ -99,12 +100,13 @@ pub(super) async fn watch_near_boundaries(mut worker: Worker) {
     }
 }
 
-/// Keeps a watch open from before a fault until the cluster has recovered, from the current or a distant
-/// future revision.
+/// Keeps a watch open from before a fault until the cluster has recovered. With `is_future` it is a *future
+/// watch*, which starts at a revision far in the future. Otherwise it is a *current watch*, which starts
+/// after the current revision.
 pub(super) async fn outlast_faults(mut worker: Worker, is_future: bool) {
     let run = Rc::clone(&worker.run);
-    // With at most five members, each has its own client of this role. Pinning then gives every member both a
-    // current and a future watch at all times.
+    // With at most five members, each member has its own clients that run this function. Pinning these
+    // clients to their endpoint then gives every member both a current and a future watch at all times.
     worker.pinned = (run.client_endpoints().len() <= 5).then(|| worker.endpoint());
     while !run.is_stopped() {
         let round = current(&run, Workload::Kubernetes);
@@ -182,6 +184,7 @@ async fn follow(
 
     let until = Instant::now() + length;
     let mut next_request = Instant::now();
+    // The ID of the recorded watch, once the server has confirmed its creation.
     let mut id = None;
     while Instant::now() < until && !run.is_stopped() && !(plan.is_over)() {
         if plan.style == Style::RequestsProgress && id.is_some() && Instant::now() >= next_request {

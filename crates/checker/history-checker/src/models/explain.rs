@@ -2,14 +2,15 @@
 //! operations that contradict each other, whatever the other operations did.
 //!
 //! A `Call` is an operation with the steps that it performs on the model's state. The state has numbered
-//! slots, such as `VALUE` and `TOKEN`. `observed` yields the slots and values that a call requires, and
-//! `written` those that it sets.
+//! slots: `VALUE` holds a register's value, and `TOKEN` the fencing token of a lock's latest holder.
+//! `Call::observed` yields the slots that a call has read, each with the value that it found. `Call::written`
+//! yields the slots that it sets, each with the new value.
 
 use super::{Call, NIL, Step, TOKEN, VALUE, number};
 use crate::Witness;
 use crate::history::Operation;
 
-/// The rule, the reason and the witnesses.
+/// The name of the violated rule, the explanation for the user, and the witnesses.
 type Proof = (&'static str, String, Vec<Witness>);
 
 /// Proves that `read` returned a register's value that was never written, or that had been replaced before
@@ -19,14 +20,15 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     let read = read.operation;
     let sources = calls.iter().filter(|call| call.steps.contains(&Step::Set(VALUE, found)));
     let sources = sources.map(|call| call.operation).filter(|source| source.may_affect(read));
-    // The source is the write of this value that can have taken effect last. One with an unknown outcome can
-    // take effect at any time.
+    // Of the writes of the value `found`, `source` is the one that can have taken effect last. A write with
+    // an unknown outcome can take effect at any later time, so it ranks after all successful writes.
     let source = sources.max_by_key(|source| (!source.is_ok(), source.ended));
     if source.is_none() && found != NIL {
         let found = spelling(found, read);
         let reason = format!("Client {} found the value {found}, which no client had written.", read.process);
         return Some(("phantom", reason, vec![read.witness()]));
     }
+    // Find an operation between `source` and `read` that wrote or read another value.
     let (newer, value) = calls.iter().find_map(|call| {
         let (_, value) = call.written().chain(call.observed()).next()?;
         let is_between = call.operation.precedes(read)

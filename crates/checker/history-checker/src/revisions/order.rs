@@ -1,8 +1,10 @@
 //! Checks that the writes and the reads of the current revision are linearizable. They are translated for the
 //! `linearizability` crate, whose model of etcd's keys also covers comparisons and versions.
 //!
-//! An `Access` is a write, a conditional update or a list of all keys. Its `read_at` is the revision at which
-//! it read, or `None` if it wrote. The `Sequence` has all changes that any client has seen.
+//! An `Access` is a write, a conditional update or a read of all keys. A `Change` is the put or deletion of
+//! one key at one revision. The `changes` of an access are those that it read at the revision `read_at`, or
+//! those that it wrote if `read_at` is `None`. An update writes only if its key has the mod revision
+//! `expected`, and otherwise reads the key. The `Sequence` has all changes that any client has seen.
 
 use linearizability::{Body, Compare, History, KeyValue, Order, Request, Response, Target};
 
@@ -73,7 +75,7 @@ fn body(access: &Access<'_>) -> Body {
 }
 
 fn key_value(change: &Change) -> KeyValue {
-    // Changes that were read always have these two fields.
+    // `lineage` is the create revision and the version. A change that was read always has both.
     let (create_revision, version) = change.lineage.unwrap_or_default();
     let value = change.value.map(bytes).unwrap_or_default();
     KeyValue {

@@ -1,9 +1,10 @@
 //! Checks etcd's guarantees for watches: events arrive once, in order and without gaps. A watch may lag by
 //! any amount, so it is checked only up to the last revision that it received.
 //!
-//! The result of a watch is a list of changes. Each has the key's previous version as a sixth item, if the
-//! server sent it. The list can also have these notices: `[:progress revision]`, `[:compacted revision]`, and
-//! `[:split revision]` if the events of one revision were split over two responses.
+//! The result of a watch is a list of changes. A change is an EDN list of five items, and has the key's
+//! previous version as a sixth item if the server sent that version. The list can also have these notices:
+//! `[:progress revision]`, `[:compacted revision]`, and `[:split revision]` if the events of one revision
+//! were split over two responses.
 //!
 //! The `Sequence` has all changes that any client has seen, and a `Report` is one change with the operation
 //! that saw it.
@@ -63,8 +64,8 @@ impl<'a> Watch<'a> {
         let start = self.start;
         let mut violated_rules = HashSet::new();
         let mut seen = HashSet::new();
-        // `reached` is the highest revision of an event so far, and `promised` that of a progress
-        // notification.
+        // `reached` is the highest revision of any event so far, and `promised` is the highest revision of
+        // any progress notification so far.
         let mut reached = start - 1;
         let mut promised = start - 1;
         // The known changes that the watch has not passed yet.
@@ -88,8 +89,8 @@ impl<'a> Watch<'a> {
                         report("watch-order", format!("received {change} after revision {reached}"), source);
                     }
                     reached = reached.max(revision);
-                    // The watch must have received all changes of earlier revisions by now, and those of this
-                    // revision if this is its last event.
+                    // The watch must have received all changes of earlier revisions by now. If this event is
+                    // the last one of its revision, the same holds for the changes of this revision.
                     let must_have_arrived = |next: &&Report<'_>| {
                         next.change.revision < revision
                             || next.change.revision == revision && self.ends_revision(at, revision)

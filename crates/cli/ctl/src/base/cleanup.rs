@@ -1,8 +1,8 @@
 //! Removes unfinished files, which can hold decrypted data, also when a signal ends the command.
 //!
-//! A separate thread waits for the signal, since the command may be blocked. That thread holds the lock on
-//! the list of unfinished paths until the process exits. So the command can neither exit before the removal
-//! is complete, nor publish a half-removed directory.
+//! A separate thread waits for the signal, since the command may be blocked. Once a signal has arrived, that
+//! thread holds the lock on the list of unfinished paths until the process exits. So the command can neither
+//! exit before the removal is complete, nor rename a half-removed directory to its final name.
 
 use std::io::{self, Read as _};
 use std::os::unix::net::UnixStream;
@@ -37,7 +37,8 @@ impl Unfinished {
     }
 
     /// Guards a directory that the caller removes itself, so dropping the guard removes nothing. A signal
-    /// only calls `empty` on the directory, which stays and so records the interruption.
+    /// does not remove the directory either, but calls the function `empty` to delete its contents. The
+    /// directory that is left behind shows that the command was interrupted.
     pub fn contents(path: PathBuf, empty: fn(&Path) -> io::Result<()>) -> Unfinished {
         list().push((path.clone(), empty));
         Unfinished { path, is_removed_on_drop: false }
@@ -83,7 +84,7 @@ pub fn on_signals() -> io::Result<()> {
         flag::register_usize(signal, Arc::clone(&last_signal), signal as usize)?;
         low_level::pipe::register(signal, sender.try_clone()?)?;
     }
-    // The default handlers would terminate the process before the cleanup.
+    // This turns off the program's standard handlers for signals, which would exit before the cleanup.
     super::default_signals::suspend();
     let wait = move || {
         receiver.read_exact(&mut [0]).map(|()| clean_up_and_exit(last_signal.load(Ordering::SeqCst) as i32))

@@ -109,13 +109,15 @@ pub fn is_etcdctl_alias(command: &Command) -> bool {
     }
 }
 
-/// Returns `path` with the shared flags that its last command inherits. A command that connects to a cluster
-/// inherits the connection flags, instead of the flags that the commands for files share. The few modified
-/// copies of commands are leaked, so they live as long as the process.
+/// Returns `path`, changed so that its last command inherits the right flags. If that command connects to a
+/// cluster, it must inherit the connection flags, and not the flags that its ancestors define for commands
+/// that work on files. Such ancestors are replaced by modified copies. These few copies are leaked, so that
+/// they live as long as the process.
 pub fn inherited(path: &[&'static Command]) -> Vec<&'static Command> {
     let mut path = path.to_vec();
     if let Some(last) = path.last().filter(|last| is_client(last)) {
-        // etcdctl's commands do not check the cluster's ID, so they must not accept one.
+        // etcdctl's commands do not check the cluster's ID, so they get etcdctl's `GLOBAL` flags, which lack
+        // the flag for that ID.
         let connection = if is_etcdctl_alias(last) { &GLOBAL[..] } else { &CONNECTION[..] };
         // A command's `shared` flags are inherited by the commands `below` it. Each ancestor that also has
         // commands for files is replaced by a copy: the root shares the connection flags, and the others

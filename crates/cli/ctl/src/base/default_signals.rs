@@ -22,7 +22,8 @@ pub fn restore() {
             let condition = Arc::clone(&IS_UNHANDLED);
             // Registering fails only for signals that cannot be caught.
             let _ = match std::process::id() {
-                // The status that a shell reports for a process which the signal has killed.
+                // The first process of a container cannot be killed by the signal. So it exits with the
+                // status that a shell reports for a process which the signal has killed.
                 1 => flag::register_conditional_shutdown(signal, 128 + signal, condition),
                 _ => flag::register_conditional_default(signal, condition),
             };

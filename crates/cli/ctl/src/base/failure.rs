@@ -35,12 +35,12 @@ impl Failure {
         Failure { message: Some(message.to_string()), code }
     }
 
-    /// The arguments are invalid.
+    /// The failure for invalid arguments.
     pub fn args(message: impl fmt::Display) -> Failure {
         Failure::new(BAD_ARGS, message)
     }
 
-    /// The output format does not exist.
+    /// The failure for an output format that does not exist.
     pub fn format(message: &str) -> Failure {
         Failure::new(BAD_FEATURE, message)
     }

@@ -6,10 +6,12 @@ use super::failure::Failure;
 
 pub(crate) use go_compat::flags::{flag, switch, text};
 
+/// An integer flag with the default 0.
 pub(crate) const fn int(name: &'static str, help: &'static str) -> Flag {
     flag(name, Kind::Int, "0", help)
 }
 
+/// Gives a flag the one-letter form `-letter`.
 pub(crate) const fn short(letter: char, flag: Flag) -> Flag {
     flag.with_letter(letter)
 }
@@ -77,16 +79,18 @@ pub(crate) fn is_global(flag: &Flag) -> bool {
     GLOBAL.iter().any(|global| global.name == flag.name)
 }
 
-/// Whether a flag can be set by an environment variable. That holds for the global flags, and for etcdctl's
-/// switch `--cluster`.
+/// Whether a flag inherits its value from an environment variable. That holds for the global flags, and for
+/// etcdctl's switch `--cluster`.
 pub(crate) fn is_inherited(flag: &Flag) -> bool {
     is_global(flag) || flag.name == "cluster" && flag.is_switch()
 }
 
-/// The flags of all commands of `cairn` that connect to a cluster.
+/// The flags of all commands of `cairn` that connect to a cluster. This `--cluster` takes an ID, unlike
+/// etcdctl's switch of the same name.
 pub static CONNECTION: [Flag; GLOBAL.len() + 1] =
     prepended(text("cluster", "fail unless the cluster has this ID (hexadecimal)"), &GLOBAL);
 
+/// The help text of the flags that name a point in the history, such as `--at`.
 pub(crate) const AT: &str = "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\"";
 
 pub(crate) const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of YAML");
@@ -99,6 +103,7 @@ pub(crate) fn ttl(flags: &Flags) -> Result<Option<i64>, Failure> {
         return Ok(None);
     }
     let text = flags.text("ttl");
+    // The value is a number of seconds, or a duration such as `1h30m`, which `backup::seconds` parses.
     match text.parse::<i64>().ok().or_else(|| backup::seconds(text)) {
         Some(seconds @ 1..) => Ok(Some(seconds)),
         _ => Err(Failure::args(format!("--ttl needs whole seconds, such as 30s, 1h30m or 7d, not {text:?}"))),

@@ -90,9 +90,9 @@ pub(crate) fn shortened(text: &str, width: usize) -> Cow<'_, str> {
         };
         letters.take_while(fits).map(char::len_utf8).sum()
     };
-    let start = fitting(&mut text.chars(), (width - 1) / 2);
-    let end = fitting(&mut text.chars().rev(), width / 2);
-    format!("{}…{}", &text[..start], &text[text.len() - end..]).into()
+    let head_bytes = fitting(&mut text.chars(), (width - 1) / 2);
+    let tail_bytes = fitting(&mut text.chars().rev(), width / 2);
+    format!("{}…{}", &text[..head_bytes], &text[text.len() - tail_bytes..]).into()
 }
 
 #[cfg(test)]

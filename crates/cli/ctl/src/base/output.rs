@@ -32,7 +32,7 @@ pub(crate) enum Format {
     Table,
 }
 
-/// The format of results.
+/// How results are printed: the format and its options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
     pub(crate) format: Format,
@@ -69,7 +69,7 @@ impl Output {
         }
     }
 
-    /// Prints values without their keys.
+    /// Returns an output that prints values without their keys.
     pub(crate) fn values_only(self) -> Output {
         Output { value_only: true, ..self }
     }
@@ -194,7 +194,7 @@ pub(crate) fn line(line: &str) -> Result<(), Failure> {
     text(&format!("{line}\n"))
 }
 
-/// Checks that standard output is redirected, so that a snapshot file can be written to it.
+/// Checks that standard output is a file or a pipe, so that a snapshot file can be written to it.
 ///
 /// # Errors
 /// Standard output is a terminal.

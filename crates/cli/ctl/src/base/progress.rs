@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::human_size;
 
-/// How often the line is redrawn.
+/// The shortest interval between two redraws of the line within one phase.
 const REDRAW: Duration = Duration::from_millis(100);
 
 /// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value
@@ -12,6 +12,7 @@ const REDRAW: Duration = Duration::from_millis(100);
 pub struct Line {
     /// When the line was last drawn.
     drawn_at: Option<Instant>,
+    /// Whether standard error is a terminal. Otherwise the line is never drawn.
     is_shown: bool,
 }
 

@@ -19,6 +19,7 @@ pub struct Scratch {
     /// The lock that shows that the directory is in use. This field is dropped first, since NFS cannot remove
     /// a directory with an open file.
     _lock: File,
+    /// The guard that removes the directory.
     dir: Unfinished,
 }
 
@@ -40,7 +41,7 @@ impl Scratch {
         let private = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix(&prefix).permissions(private).tempdir_in(parent)?;
         let dir = Unfinished::new(dir.keep());
-        // The file is named `lock` only once it is locked. A directory without that name never counts as
+        // The file is named `lock` only once it is locked. A directory without a file `lock` never counts as
         // abandoned, so no other process removes it meanwhile.
         let unlocked = dir.path().join("unlocked");
         let lock = File::create(&unlocked)?;

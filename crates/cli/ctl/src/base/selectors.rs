@@ -31,8 +31,8 @@ const NEVER_EMPTY: [&str; 19] = [
     "written",
 ];
 
-/// The flags that accept only one value, although a user may expect to repeat them like `--kind` and
-/// `--exclude`.
+/// The flags that accept only one value. A user may try to repeat them, because similar flags (`--kind` and
+/// `--exclude`) can be repeated.
 const SINGLE: [&str; 3] = ["crd", "namespace", "tenant"];
 
 /// Refuses a selecting flag that is empty, or that has several values although only one would count.

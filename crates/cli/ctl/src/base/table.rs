@@ -44,19 +44,19 @@ impl Table {
         out.flush()
     }
 
-    /// Formats the table for a terminal of `width` columns. Empty columns are left out. Columns that still do
-    /// not fit continue in another table, which repeats the first column.
+    /// Formats the table for a terminal that is `width` characters wide. Empty columns are left out. Columns
+    /// that still do not fit continue in another table, which repeats the first column.
     pub(crate) fn fitted(&self, width: usize) -> String {
         let is_used = |at: &usize| self.rows.is_empty() || self.rows.iter().any(|row| !row[*at].is_empty());
         let used: Vec<usize> = (0..self.heads.len()).filter(is_used).collect();
         let mut tables: Vec<Vec<usize>> = vec![Vec::new()];
         for &at in &used {
             let table = tables.last_mut().expect("there is one from the start");
-            let before: usize = table.iter().map(|at| self.width(*at) + GAP).sum();
+            let filled_width: usize = table.iter().map(|at| self.width(*at) + GAP).sum();
             // The last column can be shortened.
             let needed =
                 if Some(&at) == used.last() { self.width(at).min(MIN_CELL_WIDTH) } else { self.width(at) };
-            if before + needed <= width || table.len() < 2 {
+            if filled_width + needed <= width || table.len() < 2 {
                 table.push(at);
             } else {
                 tables.push(vec![used[0], at]);
@@ -97,16 +97,16 @@ impl Table {
             for (&at, &width) in columns.iter().zip(&widths) {
                 let cell = shortened(&row[at], width);
                 let padding = width - terminal::columns(&cell);
-                let before = if self.heads[at].starts_with(' ') { 0 } else { padding };
-                line.extend([&spaces[..pending_spaces], &spaces[..before], &cell]);
-                pending_spaces = padding - before + GAP;
+                let left_padding = if self.heads[at].starts_with(' ') { 0 } else { padding };
+                line.extend([&spaces[..pending_spaces], &spaces[..left_padding], &cell]);
+                pending_spaces = padding - left_padding + GAP;
             }
             visit(line.trim_end());
         }
     }
 
-    /// Prints the table in the format of `--write-out`. For the format `json`, it prints the result of `json`
-    /// instead.
+    /// Prints the table in the format of `--write-out`. For `--write-out=json`, it prints the result of the
+    /// closure `json` instead.
     ///
     /// # Errors
     /// The format is not supported, or standard output is closed.

@@ -149,6 +149,7 @@ pub(crate) static COMMANDS: &[Command] = &[
         short: "Shows which keys differ between two revisions or times",
         long: DIFF,
         flags: &[
+            // `AT` is the help text of a flag that names a revision or a time.
             text("from", AT),
             text("to", "the later revision or time (default: now)"),
             TENANT,

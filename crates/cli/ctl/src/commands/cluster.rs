@@ -1,5 +1,6 @@
-//! The commands that operate a cluster. Most have a module of their name. The module `usage` has `du` and
-//! `find`; `agreement`, `budget`, `problems`, `replicas` and `standbys` are parts of `status`, `top` and
+//! The commands that operate a cluster. Most are implemented in a module with the command's name. The
+//! commands `du` and `find` are in the module `usage`. The modules `agreement`, `budget`, `problems`,
+//! `replicas` and `standbys` are no commands, but helpers of the commands `status`, `top` and
 //! `check cluster`.
 
 mod agreement;

@@ -15,7 +15,7 @@ pub(crate) struct Responses<R> {
     /// The members and replicas that did not respond, each as `name: reason`.
     pub(crate) missing: Vec<String>,
     /// Whether a member is among `missing`. A missing replica is no failure: it may have been removed on
-    /// purpose, and is still listed for a day.
+    /// purpose, since the cluster still lists a removed replica for a day.
     pub(crate) lacks_member: bool,
 }
 
@@ -34,15 +34,15 @@ impl<R> Responses<R> {
         // A result is `None` if its process is much slower than the fastest one.
         let results = cluster.gather(links.map(|link| link.send(request.clone()))).await;
         let mut by_name = Vec::new();
-        let mut refusal = None;
+        let mut last_error = None;
         for (process, result) in processes.iter_mut().filter(|one| one.link.is_ok()).zip(results) {
             match result.unwrap_or(Err(Error::Late)) {
                 Ok(response) => by_name.push((process.name.clone(), response)),
-                Err(error) => process.link = Err(reason(refusal.insert(error).clone())),
+                Err(error) => process.link = Err(reason(last_error.insert(error).clone())),
             }
         }
         if by_name.is_empty() {
-            return Err(refusal.map_or_else(|| Failure::new(ERROR, "no member responds"), failure));
+            return Err(last_error.map_or_else(|| Failure::new(ERROR, "no member responds"), failure));
         }
         let missing =
             processes.iter().filter_map(|one| Some(format!("{}: {}", one.name, one.link.as_ref().err()?)));

@@ -10,8 +10,9 @@
 //! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that
 //!   responds.
 //!
-//! The commands for keys, such as `get` and `put`, check a healthy member with one request (see
-//! [`api::confirmation`]). Any other endpoint needs several requests.
+//! The *commands for keys*, such as `get` and `put`, ask the member to confirm in its status response that it
+//! is up to date and undamaged (see [`api::confirmation`]). One request then suffices for these checks.
+//! Without that confirmation, the checks need several requests.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -76,14 +77,14 @@ pub(crate) struct Cluster {
     link: RefCell<Link>,
     /// The fingerprints of the history that every new connection must match.
     fingerprints: RefCell<Vec<Fingerprint>>,
-    /// The flags that lead a printed command to this cluster.
+    /// The flags with which a printed command connects to this cluster, as shell text.
     pub(crate) flags: String,
 }
 
 impl Cluster {
     /// Connects with the flags and the environment of a command.
     pub(crate) async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
-        // `get --consistency s` requests a serializable read, which needs no quorum.
+        // `get --consistency s` requests a serializable read, which needs no quorum unless `--at` is given.
         let needs_quorum = call.flags.text("consistency") != "s" || call.flags.is_given("at");
         Cluster::connect_for(call, if needs_quorum { Needs::Quorum } else { Needs::Response }).await
     }
@@ -128,8 +129,8 @@ impl Cluster {
         let given = shell::connection_flags(&call.flags);
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
-        // Like any client, the commands for keys cannot read compacted revisions that `--keep-history`
-        // retains, unless `--at` is given.
+        // A server's `--keep-history` retains compacted revisions. The commands for keys read those only if
+        // `--at` is given, and otherwise behave like any client. All other commands always may read them.
         let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
         let confirms_status = call.is_for_keys() && needs != Needs::Response;
         let mut settings = Settings { user_agent, reads_kept_history, confirms_status, ..settings };
@@ -195,6 +196,7 @@ impl Cluster {
         match self.reconnect().await {
             Ok(true) => send(request).await,
             Ok(false) => Err(error),
+            // `Error::Settings` only serves to carry the failure's message.
             Err(failure) => Err(Error::Settings(failure.message.unwrap_or_default())),
         }
     }
@@ -335,8 +337,8 @@ impl Cluster {
         Ok(rows.iter().map(|row| ServerLink::of(row, &scan)).collect())
     }
 
-    /// Connects to all members, and then to all replicas that they know, each group by name. The endpoint in
-    /// use can be a replica.
+    /// Connects to all members, and then to all replicas that they know. The result has the members first,
+    /// and each group is sorted by name. The endpoint in use can be a replica.
     pub(crate) async fn reach_members_and_replicas(&self) -> Result<Vec<ServerLink>, Failure> {
         // This request replaces the connection if it is broken.
         self.send(StatusRequest {}).await.map_err(failure)?;
@@ -357,8 +359,9 @@ impl Cluster {
     /// the cluster ID and the replica's ID are checked.
     pub(crate) async fn reach_replica(&self, replica: &Replica) -> ServerLink {
         let took = self.link().took;
-        // A replica that reports to its source is not frozen, but it can be far away, so it gets twice the
-        // grace period.
+        // The grace period is how much longer than the connection in use another process may take. A replica
+        // that `is_current` keeps up with the cluster, so it is not frozen. But it can be far away, so it
+        // gets twice that period.
         let limit = took + self.scanner.grace(took) * if replica.is_current { 2 } else { 1 };
         let settings = &self.scanner.settings;
         let has_secret = !settings.password.is_empty() || !settings.token.is_empty();
@@ -386,8 +389,8 @@ impl Cluster {
         ServerLink { name: human::one_line(&replica.name), is_replica: true, link }
     }
 
-    /// Runs a request for each member at once. The result is none for a member that is much slower than the
-    /// fastest.
+    /// Runs `requests`, one for each member, concurrently. The result is `None` for a member that is much
+    /// slower than the fastest.
     pub(crate) async fn gather<T, E>(
         &self,
         requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
@@ -414,8 +417,9 @@ pub(crate) fn require_named(call: &Call, endpoint: &str, header: ResponseHeader)
     check_identities(&[(endpoint.to_owned(), header)], wanted_cluster(call)?)
 }
 
-/// Tries all endpoints. Of those that are up to date and undamaged, returns the one that supports most of
-/// Cairn's RPCs. If there is none, returns the one with the newest data.
+/// Tries all endpoints, and returns the best link. Among the members that have a quorum, it prefers undamaged
+/// ones, then voters, and then those that support more of Cairn's RPCs. If no member has a quorum, it prefers
+/// undamaged ones, and then the newest data. `wanted` is the required cluster ID, if there is one.
 async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> Result<Link, Failure> {
     let settings = &scanner.settings;
     let needs_quorum = needs != Needs::Response;
@@ -451,10 +455,11 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
     // `max_by_key` returns the last of equal elements, so the reversed order prefers the endpoint that was
     // named first.
     let best = results.iter().flatten().flatten().rev().max_by_key(|(link, rpc_support)| {
-        // Among members with a quorum, voters are preferred. Among the others, the newest data is.
+        // Among members with a quorum, voters are preferred. Among members without one, the highest revision
+        // is preferred.
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
-        // A serializable read confirms no quorum. A member without a leader may have been cut off for long,
-        // so it comes last.
+        // If the command needs no quorum, none was checked, and `has_quorum` is true for every member. A
+        // member without a leader may then have been cut off for long, so it ranks lower.
         let may_be_current = needs_quorum || link.status.leader != 0;
         (
             link.has_quorum,

@@ -1,9 +1,10 @@
 //! Compares the state of members, such as their member lists, leases and roles, while writes continue.
 //!
 //! Members cannot be read at the same Raft index. So each member is read in three rounds, and between two
-//! rounds all members apply what any of them had committed. A member that has a fact in all three rounds has
-//! it throughout, and so also at the index at which another member lacks it in the second round. Only such a
-//! fact counts as a difference. If the first round shows no difference, the other rounds are skipped.
+//! rounds all members apply what any of them had committed. A *fact* is one item of the state, such as a
+//! lease. It counts as a difference only if member A has it in all three rounds and member B in none. B's
+//! second read lies between A's first and third in the log, so A had the fact at an index at which B lacked
+//! it. Once a round leaves no such fact, the other rounds are skipped.
 //!
 //! Keys can be read at one revision, so [`keys`] needs no rounds.
 
@@ -109,7 +110,8 @@ impl fmt::Display for Difference {
 #[derive(Debug, Default)]
 pub(crate) struct Comparison {
     pub(crate) differences: Vec<Difference>,
-    /// For each subject for which a member could not be compared, that member's name and the reason.
+    /// The gaps in the comparison: for each subject for which a member could not be read, that member's name
+    /// and the reason.
     pub(crate) gaps: BTreeMap<Subject, String>,
 }
 
@@ -209,7 +211,8 @@ async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
             format!("the {role} {:x} at {}", member.id, human::one_line(&member.peer_ur_ls.join(",")))
         })),
         Subject::AuthRevision => {
-            // etcd's overview has no auth revision.
+            // The overview of a member that runs etcd has 0 as its auth revision, so `AuthStatus` is
+            // requested instead.
             let revision = match link.overview().await?.auth_revision {
                 0 => link.send(AuthStatusRequest {}).await?.auth_revision,
                 revision => revision,

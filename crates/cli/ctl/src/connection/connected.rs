@@ -20,8 +20,8 @@ pub(crate) struct Connected {
     pub(crate) settings: Settings,
     /// The deadline from `--command-timeout`.
     pub(crate) until: Option<Instant>,
-    /// How long a long-running command, such as `lock`, waits for a member during its last requests.
-    /// `etcdctl` has no limit.
+    /// How long a long-running command, such as `lock`, waits for the responses to the requests that it sends
+    /// before it exits. `None` means no limit, as under the name `etcdctl`.
     pub(crate) max_wait: Option<Duration>,
 }
 
@@ -105,8 +105,8 @@ impl Connected {
     }
 }
 
-/// Implements [`Call::connect`] for the commands in the group for keys, which check the cluster's ID and that
-/// the member's data is current.
+/// Implements [`Call::connect`] for the plain key commands of `cairn`, such as `get` and `put`
+/// ([`Call::is_for_keys`]). It checks the cluster's ID, and that the member's data is current.
 async fn connect_checked(call: &mut Call) -> Result<Connected, Failure> {
     let cluster = Cluster::connect_to_voter(call).await?;
     cluster.require_current()?;

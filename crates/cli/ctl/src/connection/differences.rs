@@ -29,6 +29,7 @@ pub(crate) async fn read<E>(
     request: DiffRequest,
     mut visit: impl FnMut(Vec<Difference>) -> Result<(), E>,
 ) -> Result<Result<(), E>, Error> {
+    // `false` means that the call does not require a leader.
     let opening = link.client.open::<_, DiffResponse>(Method::Diff, stream::iter([request]), false);
     let mut parts = timeout(link.timeout, opening).await.map_err(|_| Error::Late)??;
     loop {

@@ -39,8 +39,9 @@ impl Fingerprint {
         first_change(link, revision).await.ok().map(|sum| Fingerprint::Change(revision, sum))
     }
 
-    /// Whether a write depends on this fingerprint, so that a new connection must be refused if it cannot be
-    /// checked. Other fingerprints are skipped once they are compacted.
+    /// Whether a write depends on this fingerprint. Once the revisions of a fingerprint are compacted, it
+    /// cannot be checked. A new connection is then refused if the fingerprint is required; otherwise the
+    /// check is skipped.
     pub(crate) fn is_required(&self) -> bool {
         !matches!(self, Fingerprint::Change(..))
     }
@@ -70,8 +71,9 @@ impl Fingerprint {
     }
 }
 
-/// Adds a difference to the checksum of a plan. `before` is the version at revision `seen`, and `after` is
-/// the wanted version.
+/// Adds a difference to the checksum of a plan. The diff of an undo runs backwards in time, so
+/// `difference.before` is the newer version, at revision `seen`, and `difference.after` is the older version
+/// that the undo restores (`wanted`).
 pub(crate) fn add_difference(sum: &mut PlanSum, difference: &Difference) {
     let [seen, wanted] = [&difference.before, &difference.after]
         .map(|pair| pair.as_ref().map(|pair| (&pair.value[..], pair.mod_revision)));
@@ -107,7 +109,7 @@ async fn first_change(link: &Link, revision: i64) -> Result<PlanSum, Error> {
     let request =
         DiffRequest { key, range_end, from_revision: revision, to_revision: revision - 1, keys_only: false };
     let mut sum = PlanSum::default();
-    // An error from the visitor only stops the reading.
+    // The `Err` of this closure is no failure: it stops the reading after the first difference.
     let stop_at_first = |part: Vec<Difference>| {
         let Some(first) = part.first() else { return Ok(()) };
         add_difference(&mut sum, first);

@@ -97,12 +97,13 @@ impl Link {
                     has_quorum: true,
                     is_damaged: false,
                 }),
+                // `Late` means that the deadline has passed.
                 Err(Error::Late) => Err(Failure::new(ERROR, no_response_text(endpoint))),
                 Err(error) => Err(failure(error)),
             }
         };
-        // The client retries until its deadline. This concurrent probe detects a closed or wrong port at
-        // once.
+        // The handshake retries until its deadline. `explain` probes the endpoint meanwhile, and so detects a
+        // closed or wrong port at once. It yields the cause, or `None` if a server responds there.
         let cause = client::explain(&settings, endpoint).shared();
         let unreachable = |cause| Failure::new(BAD_CONNECTION, cause);
         tokio::select! {
@@ -194,7 +195,7 @@ impl Link {
     /// Ranks the member by how many of Cairn's own RPCs it supports: 0 for etcd, 1 for a release without
     /// `Log`, and 2 for all.
     pub(super) async fn rpc_support(&self) -> u8 {
-        // Only releases with all RPCs send a confirmation.
+        // Only releases with all RPCs add a confirmation (`api::confirmation`) to their status response.
         if self.confirmation.is_some() {
             return 2;
         }
@@ -269,7 +270,8 @@ fn empty_log() -> LogRequest {
     LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
 }
 
-/// The failure of a command that can use none of its endpoints.
+/// The failure of a command that can use none of its endpoints. It joins the messages of the endpoints'
+/// `failures`, and has their lowest exit code.
 pub(crate) fn no_response(failures: Vec<Failure>) -> Failure {
     let code = failures.iter().map(|failure| failure.code).min().unwrap_or(BAD_CONNECTION);
     let mut messages: Vec<String> = failures.into_iter().filter_map(|failure| failure.message).collect();

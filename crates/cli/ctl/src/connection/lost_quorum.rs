@@ -3,8 +3,9 @@
 
 use crate::base::client::{Settings, web};
 
-/// Describes the lost quorum at an endpoint, with the members that it cannot reach. Returns `None` if the
-/// member has a leader, or serves no metrics there. `http` must offer only HTTP/1.
+/// Describes the lost quorum as the member at `endpoint` sees it, and lists the other members that this
+/// member cannot reach. Returns `None` if the member has a leader, or if the endpoint is a replica or serves
+/// no metrics. The TLS client `http` must offer only HTTP/1 in its handshake.
 pub(super) async fn report(settings: &Settings, http: &tls::Client, endpoint: &str) -> Option<String> {
     let metrics = web::get(settings, http, endpoint, "/metrics", settings.dial_timeout).await.ok()?;
     Some(format!("the quorum is lost at {endpoint}: {}", describe(&metrics)?))
@@ -17,7 +18,7 @@ fn describe(metrics: &str) -> Option<String> {
     // disconnected members have the value 0, and are skipped.
     let id = |rest: &str| u64::from_str_radix(rest.strip_suffix("\"} 1")?.rsplit('"').next()?, 16).ok();
     let ids = |name| Vec::from_iter(series(name).filter_map(id));
-    // A replica is not part of the quorum, so it cannot report its loss.
+    // A replica is not part of the quorum, so it cannot report that the quorum is lost.
     if value("etcd_server_has_leader")? != 0.0 || value("cairn_server_is_replica") == Some(1.0) {
         return None;
     }

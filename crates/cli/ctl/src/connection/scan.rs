@@ -25,7 +25,8 @@ use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::human;
 
-/// How much longer than the fastest process the others may need before they count as unresponsive.
+/// The fixed part of the time that slower processes get after the fastest has responded
+/// ([`ClusterScanner::grace`]). It is also the timeout of a connection check and of an inquiry.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The result of a scan, with the connections that it has opened.
@@ -77,11 +78,12 @@ impl ClusterScanner {
         let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
         ClusterScanner {
             timeout: call.timeout(),
-            // For the command `slow`, the slowest process has the most important report.
+            // `cairn slow` always waits, because the slowest process has its most important report.
             waits_full_timeout: call.flags.is_given("command-timeout") || call.name == "slow",
             needs_status: !call.is_for_keys(),
-            // These are the ALPN protocols. h2 is among them because a port that serves only gRPC refuses a
-            // handshake without it.
+            // `speaking` sets the ALPN protocols. h2 is among them because a port that serves only gRPC
+            // refuses a handshake without it. `tls::INQUIRY` is the word that marks an inquiry: as a
+            // protocol, as the HTTP path, and at the start of the response.
             inquiry: settings.tls.speaking(&["http/1.1", "h2", tls::INQUIRY]),
             http: settings.tls.speaking(&["http/1.1"]),
             settings: Settings { report, ..settings },
@@ -92,6 +94,7 @@ impl ClusterScanner {
     pub(crate) async fn scan(&self) -> Result<Scan, Failure> {
         let mut opened = self.open_named().await;
         let confirming = opened.values_mut().flatten().map(|link| async move {
+            // `catch_up` makes a linearizable request, and sets `has_quorum` if that succeeds.
             link.has_quorum = false;
             link.catch_up().await.map(|()| link.has_quorum)
         });
@@ -148,6 +151,7 @@ impl ClusterScanner {
             return Err(no_response(opened.into_values().filter_map(Result::err).collect()));
         };
         let anchor = opened[&address].clone()?;
+        // `own` is what the anchor reports about itself.
         let own = visits.iter().find(|visit| visit.address == address).and_then(Visit::process);
         let mut own = own.cloned().expect("each open connection has a process");
         if own.members.is_empty() {
@@ -165,6 +169,8 @@ impl ClusterScanner {
         let needs_members = visits_members || !own.is_replica();
         let missing = first.members.into_iter().filter(|row| needs_members && row.absence.is_some());
         let mut addresses = BTreeSet::from_iter(opened.keys().cloned());
+        // The addresses of *distant* members: those that respond to the anchor, but have not responded to
+        // this scan.
         let mut distant = BTreeSet::new();
         for ServerRow { listed, .. } in missing {
             // A member that responds to the anchor is not frozen, so it gets the whole timeout.
@@ -207,7 +213,7 @@ impl ClusterScanner {
         if self.waits_full_timeout { 2 * self.timeout } else { GRACE + 3 * took }
     }
 
-    /// Connects to whichever process has an address.
+    /// Connects to the process at `address`, whichever process that is.
     pub(crate) async fn open(&self, address: &str, token: Option<&str>) -> Result<Link, Failure> {
         Link::open(&self.settings, &self.http, self.timeout, self.needs_status, address, token).await
     }
@@ -226,8 +232,8 @@ impl ClusterScanner {
         .await
     }
 
-    /// Finds out what runs at an address. If that is neither a member nor a replica, `opened` is left with
-    /// the reason.
+    /// Finds out what runs at an address. If that is neither a serving member nor a serving replica, `opened`
+    /// afterwards holds a failure with the reason.
     async fn visit(&self, address: &str, opened: &mut Result<Link, Failure>) -> Found {
         let link = match opened {
             Ok(link) => link,
@@ -264,8 +270,8 @@ impl ClusterScanner {
         Some(format!("{address} does not serve clients yet. It is {}", human::one_line(reason)))
     }
 
-    /// Gets a token for the user's password, which all members accept, including learners. The token is empty
-    /// while authentication is off.
+    /// Logs in with the user's password, and returns a token that all members accept, including learners. The
+    /// token is empty while authentication is off.
     async fn token(&self, voter: &Link) -> Option<String> {
         let Settings { user, password, .. } = &self.settings;
         if user.is_empty() || password.is_empty() {

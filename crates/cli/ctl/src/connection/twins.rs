@@ -35,7 +35,8 @@ pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) 
             return false;
         }
     }
-    // Connecting took at least two round trips, and a comparison takes up to six on each connection.
+    // `took` is the time that connecting needed, which was at least two round trips. A comparison takes up to
+    // six round trips on each connection, so three times as long.
     let limit = COMPARISON_TIME + 3 * (one.took + other.took);
     timeout(limit, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
 }
@@ -50,8 +51,8 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
     let found = other.send(OverviewRequest {}).await.ok()?;
     let is_same_member = id(&before) == id(&found);
     if is_same_member {
-        // The applied index of a process only grows. If both links lead to one process, `found` lies between
-        // `before` and `after`.
+        // The applied index of a process only grows. If both links lead to one process, the index in `found`
+        // (from `other`) lies between the indexes in `before` and `after` (both from `one`).
         let after = one.send(OverviewRequest {}).await.ok()?;
         let is_between = (before.applied_index..=after.applied_index).contains(&found.applied_index);
         if !is_same_process(&before, &found) || id(&after) == id(&found) && !is_between {
@@ -66,7 +67,7 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
         return None;
     }
     let revision = before.header?.revision.min(found.header?.revision);
-    // Compare the change that the newest common revision has made.
+    // Compare the fingerprints of the write at `revision`, the newest revision that both servers have.
     if Fingerprint::change(one, revision).await?.is_matched_by(other).await.ok()? {
         return Some(false);
     }
@@ -76,8 +77,8 @@ async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<boo
     Some(is_same_member || !report_of(&reports(one).await, &found).is_some_and(is_peer))
 }
 
-/// Whether `one` has applied an entry that the cluster of `other` has not committed. It needs only etcd's
-/// RPCs.
+/// Whether `one` has applied an entry that the cluster of `other` has not committed, which is impossible
+/// within one cluster. This check needs only etcd's RPCs.
 async fn is_ahead(one: &Link, other: &Link) -> Option<bool> {
     let applied = one.send(StatusRequest {}).await.ok()?.raft_applied_index;
     let confirmed = other.send(MemberListRequest { linearizable: true }).await.ok()?;

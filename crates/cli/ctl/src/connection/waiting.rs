@@ -21,8 +21,8 @@ const DIAGNOSIS_TIME: Duration = Duration::from_secs(2);
 /// The pause between attempts to reach an endpoint.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// How long a command waits for a member. Call this after the settings are read. Under the name `etcdctl`, or
-/// with a timeout of 0, there is no limit.
+/// How long a command waits for a member. Call this after the settings are read. Only the aliases of
+/// etcdctl's commands under the name `cairn` have a limit, and `--command-timeout=0` removes it.
 pub(super) fn limit(call: &Call) -> Option<Duration> {
     let limit = is_etcdctl_alias(call.command()).then(|| match call.flags.is_given("command-timeout") {
         true => call.timeout(),

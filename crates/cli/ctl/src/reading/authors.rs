@@ -1,8 +1,8 @@
-//! Fetches the authors of writes from the replicas that the member in use cannot reach. An author is the user
-//! and the address of the client that wrote.
+//! Fetches the authors of writes directly from replicas, if the member to which the command is connected
+//! cannot reach them. An author is the user and the address of the client that wrote.
 //!
-//! Only the process that served a write knows its author. A read replica often has no peer URL that the
-//! members can reach, but a command can use its client URL.
+//! Only the process that served a write knows its author. A replica often has no peer URL that the
+//! members can reach, but a command can connect to the replica's client URL.
 
 use api::UnaryRequest;
 use futures_util::future::join_all;
@@ -23,8 +23,9 @@ impl<'a> ReplicaAuthors<'a> {
         ReplicaAuthors { cluster, replicas: None }
     }
 
-    /// Sends a request to the replicas in `unreachable`, the list in the member's response to the same
-    /// request. Removes the replicas that respond from that list, and returns their responses.
+    /// Sends `request` directly to replicas. The member has already responded to the same request, and has
+    /// listed in `unreachable` the processes that it could not query. Returns the responses of the replicas
+    /// on that list, and removes the entry of each replica that has responded.
     pub(crate) async fn send<Q: UnaryRequest + Clone>(
         &mut self,
         unreachable: &mut Vec<String>,
@@ -45,12 +46,12 @@ impl<'a> ReplicaAuthors<'a> {
             human::one_line(entry).starts_with(&format!("{}: ", replica.name))
         };
         let connected = self.replicas.iter_mut().flatten().filter(|one| one.link.is_ok());
-        let wanted =
+        let to_query =
             Vec::from_iter(connected.filter(|one| unreachable.iter().any(|entry| is_about(entry, one))));
-        let links = wanted.iter().filter_map(|one| one.link.as_ref().ok());
+        let links = to_query.iter().filter_map(|one| one.link.as_ref().ok());
         let results = join_all(links.map(|link| link.send(request.clone()))).await;
         let mut responses = Vec::new();
-        for (replica, result) in wanted.into_iter().zip(results) {
+        for (replica, result) in to_query.into_iter().zip(results) {
             match result {
                 Ok(response) => {
                     unreachable.retain(|entry| !is_about(entry, replica));

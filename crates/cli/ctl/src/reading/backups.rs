@@ -70,7 +70,7 @@ impl Location {
         Ok(Store { root, keys, cluster: None, report: |text| eprintln!("{text}") })
     }
 
-    /// The URL, unless it contains a password. Printed text ends up in logs.
+    /// The URL for printing. `None` if the URL contains a password, because printed text may end up in logs.
     fn public_url(&self) -> Option<&str> {
         Some(self.url.as_str()).filter(|url| !api::secrets::is_secret("backup-url", url))
     }
@@ -81,7 +81,7 @@ impl Location {
         format!("the backups of cluster {cluster:x}{}", place.unwrap_or_default())
     }
 
-    /// The flags that lead a printed command to these backups.
+    /// The flags with which a printed command selects these backups.
     pub(crate) fn flags(&self) -> Vec<String> {
         let flag = |name: &str, value: &str| format!("--{name} {}", shell::word(&text::bytes(value)));
         let mut flags =

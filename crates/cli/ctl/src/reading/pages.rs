@@ -16,7 +16,8 @@ use crate::connection::differences;
 /// The number of keys in the first page. Later pages double, up to [`MAX_KEYS`] keys or about [`PAGE_BYTES`]
 /// bytes.
 const FIRST_KEYS: i64 = 16;
-/// The most keys in a page. etcd counts all remaining keys for each page, so pages must be long.
+/// The most keys in a page. The limit is high because etcd counts all remaining keys for each page, which
+/// makes many short pages slow.
 const MAX_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
 
@@ -45,6 +46,7 @@ pub(crate) struct Pages<'a> {
 
 impl<'a> Pages<'a> {
     pub(crate) fn new(cluster: &'a Cluster, prefix: &Bytes) -> Pages<'a> {
+        // The range of all keys with the prefix.
         let (key, range_end) = differences::range(prefix, false);
         // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to
         // date.
@@ -61,13 +63,13 @@ impl<'a> Pages<'a> {
         let began = Instant::now();
         let page = loop {
             match self.cluster.send(self.request.clone()).await {
-                // The page grew on small values, and now has large ones, so it is requested again with fewer
-                // keys.
+                // The limit was raised while the values were small, and this page has large values. So the
+                // page is requested again with fewer keys.
                 Err(error) if is_too_long(&error) && self.request.limit > 1 => {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
                 // On a slow link, large values cause a timeout instead. The duration of a page with one key
-                // then shows how many fit.
+                // then shows how many keys can arrive in time.
                 Err(Error::Late) if self.request.limit > 1 => self.request.limit = 1,
                 response => break response?,
             }
@@ -96,13 +98,13 @@ impl<'a> Pages<'a> {
         (self.request.key, self.request.limit, self.has_more) = (key, FIRST_KEYS, true);
     }
 
-    /// Limits the next page to a multiple of `used`, the number of keys in the last page that the caller
-    /// needed.
+    /// Limits the next page to [`FIRST_KEYS`] times `used` keys. `used` is the number of entries that the
+    /// caller has taken from the last page.
     pub(crate) fn limit_to(&mut self, used: usize) {
         self.request.limit = self.request.limit.min(FIRST_KEYS * used as i64);
     }
 
-    /// Starts with small pages again, if they have reached their full size.
+    /// If the page size has stopped doubling, reduces the next page to at most [`FIRST_KEYS`] keys.
     pub(crate) fn shrink_if_grown(&mut self) {
         if !self.is_growing {
             self.request.limit = self.request.limit.min(FIRST_KEYS);

@@ -76,16 +76,16 @@ impl<'a> RevisionFlag<'a> {
         Ok(revision)
     }
 
-    /// As [`RevisionFlag::revision`] for the end of a listing, which must omit nothing: an old time is
-    /// rounded up.
+    /// As [`RevisionFlag::revision`], for a flag that names the end of a listing. If the members know an old
+    /// time only roughly, the time is rounded up instead of down, so that the listing omits nothing.
     pub(crate) async fn last_revision(self, cluster: &Cluster) -> Result<i64, Failure> {
         let time = match self.parse(cluster).await? {
             PointInTime::Revision(revision) => return Ok(revision),
             PointInTime::Time(time) => time,
         };
         // A member records samples of which revision was current at which time. It thins out old samples to
-        // one per minute, hour and day. So the time is rounded up to each of these units, until the member's
-        // sample is not before it.
+        // one per minute, then per hour, then per day. So `time` is rounded up to ever larger units, until
+        // the sample that the member returns is not earlier than `time`.
         for step in [1, 60, 3_600, 86_400] {
             let end = Time { seconds: time.seconds + (-time.seconds).rem_euclid(step), ..time };
             let found =
@@ -162,7 +162,7 @@ fn number(text: &str) -> Option<i64> {
 }
 
 /// Finds the last revision that is not later than `time`. A member only knows the times at which it was
-/// running, so if it fails, the other members are queried.
+/// running. So if the request to the connected member fails, the other members are queried.
 async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Error> {
     let request = MomentRequest { time: time.seconds, revision: 0 };
     let first = match cluster.send(request).await {
@@ -180,8 +180,8 @@ async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Er
 /// As [`failure`], for a request with a revision that may be compacted or in the future.
 pub(crate) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
     if error.is(api::Error::FutureRev) {
-        // If the member's data is stale, the revision may exist elsewhere, so the staleness is reported
-        // instead.
+        // `finish` fails if the member's data may be stale or corrupt. The revision may then exist on other
+        // members, so that failure is reported instead.
         let stale = cluster.finish().err();
         return stale.unwrap_or_else(|| {
             Failure::new(ERROR, format!("{error}; the current revision is {}", cluster.revision))

@@ -1,5 +1,6 @@
 //! Finds an API server's `--etcd-prefix`, which is called a root here. A key alone does not show where its
-//! root ends: `/registry/blue/namespaces/shop` can be a Namespace, or an object of the kind `blue`.
+//! root ends: `/registry/blue/namespaces/shop` can be a Namespace under the root `/registry/blue/`, or an
+//! object of the kind `blue` under the root `/registry/`.
 
 use api::cairnpb::{HistoryRequest, Version};
 use bytes::Bytes;
@@ -25,8 +26,8 @@ pub(crate) trait Versions {
 }
 
 impl Versions for Cluster {
-    /// Also returns `None` if the history cannot be read, as on etcd or without the role root. An undo from a
-    /// backup must still work in those cases.
+    /// Also returns `None` if the history cannot be read, because the server is etcd or the user lacks etcd's
+    /// `root` role. An undo from a backup must still work in those cases.
     async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
         let request =
             HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };

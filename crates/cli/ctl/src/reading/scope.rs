@@ -28,7 +28,8 @@ pub(crate) struct Scope {
     pub(crate) selection: Selection,
     /// The value of `--crd`.
     pub(crate) definition: String,
-    /// The roots of other API servers than that of `selection`, which a short prefix can cover.
+    /// The roots of further API servers, besides `selection.root`. A short prefix can cover the keys of
+    /// several API servers.
     pub(crate) other_roots: BTreeSet<Vec<u8>>,
 }
 
@@ -109,8 +110,9 @@ impl Scope {
                 human::one_line(name)
             )));
         }
-        // If no root was found, a prefix that is unrelated to the default root is assumed to be the root
-        // itself.
+        // If Kubernetes objects are selected but no root was found, the prefix itself is taken as the root.
+        // The exception (`is_default`) is a prefix above or below the default root, `ROOT`, which then stays
+        // in use.
         let is_default =
             self.prefix.starts_with(ROOT.as_bytes()) || ROOT.as_bytes().starts_with(&self.prefix);
         match root {
@@ -121,8 +123,8 @@ impl Scope {
         Ok(note)
     }
 
-    /// Finds the longest root at or above a folder. The folder itself counts as a root if the selected
-    /// container is or was stored in it.
+    /// Finds the longest API server's root that is a prefix of `folder`. The folder itself counts as a root
+    /// if the container that `--namespace` or `--crd` names is or was stored in it.
     async fn root_above<'f>(
         &self,
         versions: &impl Versions,
@@ -197,7 +199,8 @@ impl Scope {
             ..UsageRequest::default()
         };
         let fetch_page = async |from| cluster.send(UsageRequest { from, ..request.clone() }).await;
-        // An error is ignored, because the user may be allowed to read only the prefix.
+        // An error is ignored, because the user may have permission for the scope's prefix, but not for the
+        // whole root.
         let Ok(folders) = usage::pages(fetch_page, |_| false).await else { return };
         let all = Selection { root: root.clone(), ..Selection::default() };
         let is_unknown = |one: Selection| !folders.parts.iter().any(|folder| one.contains(&folder.name));

@@ -16,7 +16,7 @@ pub(crate) trait Plan {
     fn shortfall(&self) -> Option<Failure>;
     /// Prints the changes.
     fn show(&self) -> Result<(), Failure>;
-    /// Refuses a plan that would stop halfway.
+    /// Fails if the plan could be written only in part, for example because of the quota.
     async fn check(&self) -> Result<(), Failure>;
     /// The command line that writes the plan without a prompt.
     fn command(&self) -> String;
@@ -46,7 +46,7 @@ pub(crate) fn check_flags(call: &Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints which cluster is about to be changed. Fails unless the member's data is current.
+/// Prints which cluster is about to be changed. Fails unless the connected server's data is up to date.
 pub(crate) async fn announce(cluster: &Cluster) -> Result<(), Failure> {
     cluster.require_current()?;
     // Record a fingerprint, so that a reconnect cannot lead to a twin of the announced cluster.

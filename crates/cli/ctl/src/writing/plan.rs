@@ -19,7 +19,7 @@ pub(crate) enum Action {
     PutBack,
     /// The key exists, and gets the wanted value.
     Change,
-    /// The key exists, but did not in the wanted state.
+    /// The key exists now, but not in the wanted state, and is deleted.
     Delete,
     /// Skipped: the key belongs to a lock or an election. Deleting it would let in a second holder, and
     /// putting it back would block the lock.
@@ -69,7 +69,8 @@ pub(crate) struct Step {
     pub(crate) loses_lease: bool,
     /// Whether the key was deleted after the wanted version, even if it has been created again.
     pub(crate) revives: bool,
-    /// The revision of the value in `wanted`, if that is from before the object's deletion began.
+    /// Set if the wanted version was a Kubernetes object that was already being deleted, so that `wanted` got
+    /// the value from before the deletion began. It is the revision of that earlier value.
     pub(crate) earlier: Option<i64>,
     /// The step's place in the order of writing. Lower stages are written first, and no request has steps of
     /// two stages.
@@ -92,7 +93,7 @@ impl Step {
         }
     }
 
-    /// Whether `found` is what this step writes.
+    /// Whether `found`, the key's present version, already equals the wanted state.
     pub(crate) fn is_reached_by(&self, found: Option<&KeyValue>) -> bool {
         match (found, &self.wanted) {
             (Some(found), Some(wanted)) => is_same(found, wanted),
@@ -111,9 +112,12 @@ impl Step {
 pub(crate) struct Rules {
     /// The leases that exist.
     pub(crate) leases: BTreeSet<i64>,
+    /// `--without-lease`: a key whose lease is gone is restored without a lease, instead of being skipped.
     pub(crate) without_lease: bool,
+    /// `--include-leased`: keys with a live lease are written too.
     pub(crate) include_leased: bool,
-    /// The keys of `--overwrite`.
+    /// The keys that `--overwrite` names. They are written even if they belong to a lock or have a live
+    /// lease.
     pub(crate) named: BTreeSet<Bytes>,
     /// Whether the undo is for a single key (`--exact`). If that is a lock's key, of the form `NAME/LEASE`,
     /// it may be written: `log` never prints an undo command for a lock, so the user has chosen the key
@@ -123,9 +127,10 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Plans the step from `before`, the version at revision `seen`, to `after`, the wanted version. Returns
-    /// `None` if only their revisions differ. Also returns `None` for Kubernetes' compaction counter, because
-    /// an API server panics if that key vanishes.
+    /// Plans the step for one key. An undo compares backwards in time: `difference.before` is the current
+    /// version, at revision `seen`, and `difference.after` is the wanted version. Returns `None` if only
+    /// their revisions differ. Also returns `None` for Kubernetes' compaction counter, because an API server
+    /// panics if that key vanishes.
     pub(crate) fn step(&self, difference: Difference) -> Option<Step> {
         let Difference { before: now, after: mut wanted } = difference;
         let key =

@@ -33,7 +33,8 @@ pub(crate) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
     steps.sort_by_key(|step| step.stage);
 }
 
-/// Refuses steps that put keys back and leave a tenant above its quota. The members would stop them halfway.
+/// Refuses steps that put keys back and leave a tenant above its quota. The cluster would otherwise refuse
+/// the later writes, and leave the undo half done.
 pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     for tenant in tenants {
         let size = tenant.bytes + writes(tenant, steps).map(|step| step.growth).sum::<i64>();
@@ -46,15 +47,17 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As [`failure`], for the request that wrote `steps`. A tenant's quota and the cluster's quota cause the
-/// same error text, so this finds out which quota was exceeded.
+/// Converts the error of the request that tried to write `steps` into the command's failure, like
+/// [`failure`]. A tenant's quota and the cluster's quota cause the same error text, so this finds out which
+/// quota was exceeded.
 pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> Failure {
     if error.is(api::Error::NoSpace)
         && let Ok(overview) = cluster.link().overview().await
         // The cluster's own quota would have raised the alarm NOSPACE.
         && overview.alarms.is_empty()
     {
-        // Of the written tenants that have had writes refused, blame the one with the least room left.
+        // The candidates are the tenants that `steps` write to, and whose quota has refused a write. Blame
+        // the candidate with the least room left.
         let refusing =
             overview.tenants.iter().filter(|one| one.refusals > 0 && writes(one, steps).next().is_some());
         if let Some(tenant) = refusing.min_by_key(|tenant| tenant.quota - tenant.bytes) {

@@ -1,24 +1,27 @@
 //! Paces the writes of `import`, so that a tenant's own clients keep a share of its write rate.
 //!
-//! Once a tenant has used up its rate, the members delay all its writes until the rate has covered the last
-//! request, and fail them after two seconds. So each request has only the bytes that the rate allows in one
-//! [`TURN`]. After a request that was delayed, the command pauses, so that the other clients go first.
+//! A tenant's write rate is an allowance of bytes that refills over time. Once a request has overdrawn it,
+//! the members delay all writes of the tenant until the excess is refilled, and fail a write that has waited
+//! for two seconds. So each request has only the bytes that the rate allows in one [`TURN`]. After a request
+//! that was delayed, the command pauses, so that the other clients go first.
 
 use std::time::Duration;
 
 use api::cairnpb::Tenant;
 
-/// How much of a tenant's write rate one request may use, as a time. Another client may have to wait for two
-/// turns.
+/// One request may write as many bytes as the tenant's rate allows in this time. Another client may have to
+/// wait for two turns, which is still below the two seconds after which its write fails.
 const TURN: Duration = Duration::from_millis(750);
 
-/// A member retries each waiting write within this time.
+/// A member retries each waiting write within this time. So a pause is extended by this margin, and a shorter
+/// delay does not count as waiting.
 const MARGIN: Duration = Duration::from_millis(100);
 
 /// The members accept a burst of as many bytes as the rate allows in this time.
 const BURST: Duration = Duration::from_secs(10);
 
-/// The bytes of a request while nothing is known about the rate.
+/// The size limit of the first requests if the user may not read the rate. It applies until the estimate of
+/// the rate allows more.
 const FIRST_BYTES: usize = 64 << 10;
 
 /// The write rates that apply to a command. The default is none.
@@ -59,7 +62,8 @@ impl Rates {
 
     /// The pause before writing a value that is larger than one turn of a known rate. During the pause the
     /// rate's allowance refills, so that the value does not delay other clients. The pause is 1.5 times the
-    /// time that the rate needs for the value, but the command's first [`BURST`] of bytes needs no pause.
+    /// time that the rate needs for the value. Bytes do not count while the command's total is within the
+    /// initial [`BURST`].
     pub(super) fn pause_before(&self, key: &[u8], bytes: usize) -> Duration {
         let limit = self
             .limit(key)

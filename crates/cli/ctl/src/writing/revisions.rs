@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 pub(crate) struct Revisions(Vec<RangeInclusive<i64>>);
 
 impl Revisions {
-    /// Parses revisions that lie within `bounds`. An empty text is the empty set.
+    /// Parses a set. Returns `None` if the text is malformed, or has a revision outside `bounds`. An empty
+    /// text is the empty set.
     pub(crate) fn parse(text: &str, bounds: RangeInclusive<i64>) -> Option<Revisions> {
         let mut all = Revisions::default();
         for part in text.split_terminator(',') {

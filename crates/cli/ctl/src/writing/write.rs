@@ -36,16 +36,16 @@ use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 
-/// The bytes of keys and values in the first request. Later requests have up to twice as many, which is still
-/// below the members' default `--max-request-bytes`. A longer value is sent alone.
+/// The most bytes of keys and values in the first request. Later requests have up to twice as many, which is
+/// still below the members' default `--max-request-bytes`. A longer value is sent alone.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// A request has at most this many times the steps of the first request, because the writes of other clients
 /// wait while it is applied.
 const MAX_GROWTH: usize = 8;
 
-/// How often a request is retried because a lease has expired meanwhile.
-const ATTEMPTS: usize = 10;
+/// The most attempts of a request that fails because a lease of one of its keys has expired.
+const MAX_LEASE_ATTEMPTS: usize = 10;
 
 /// How far the writing of a plan has got.
 #[derive(Default)]
@@ -164,9 +164,9 @@ pub(crate) struct RequestSize {
     max_accepted_steps: usize,
     /// The next request may have this many times the steps of the first one.
     growth: usize,
-    /// How often the next request may be retried if a write rate throttles it. A request that has grown to n
-    /// times the first size uses up the rate for n ordinary requests, so the next request gets n - 1 retries
-    /// to wait for that.
+    /// The number of retries that the next request has if a tenant's write rate throttles it. A request of n
+    /// times the first size uses up the rate for n ordinary requests. So the request after it gets n - 1
+    /// retries, during which the rate recovers.
     retries: usize,
     timeout: Duration,
     pub(crate) rates: Rates,
@@ -177,7 +177,8 @@ impl RequestSize {
     pub(crate) fn new(batch: usize, timeout: Duration) -> RequestSize {
         RequestSize {
             first: batch,
-            // With two levels of nesting, each level may use half of `--max-txn-ops`.
+            // With two levels of nesting, each level may use half of `--max-txn-ops`: `batch / 2` groups of
+            // `batch / 2` steps.
             max_accepted_steps: (batch / 2).saturating_pow(2).max(batch),
             growth: 1,
             retries: 0,
@@ -186,12 +187,12 @@ impl RequestSize {
         }
     }
 
-    /// How many of the first steps fit into the request; at least one.
+    /// The number of steps, from the start of `steps`, that fit into the next request; at least one.
     fn of(&self, steps: &[Step]) -> usize {
         let mut replaced = 0;
         let grown = steps.iter().take(self.first.saturating_mul(self.growth)).take_while(|step| {
-            // A watcher gets a revision in one message, with the previous values, and most clients accept 4
-            // MiB.
+            // A watcher gets all events of a revision in one message, including the values that they replace,
+            // and most clients accept at most 4 MiB. So the replaced bytes limit the growth too.
             replaced += step.replaced as usize;
             replaced <= 2 * BATCH_BYTES
         });
@@ -207,8 +208,9 @@ impl RequestSize {
         fitting.count().max(1)
     }
 
-    /// Adapts the size after a request that needed the time `took`. The size doubles if a request twice as
-    /// slow would leave half of the timeout to spare, and is halved otherwise.
+    /// Adapts the size after a request that needed the time `took`. The size doubles if `took` is less than a
+    /// quarter of the timeout, since the doubled request then needs less than half of the timeout. Otherwise
+    /// the size is halved.
     fn adapt(&mut self, took: Duration) {
         self.retries = self.growth - 1;
         self.growth =
@@ -255,8 +257,9 @@ pub(crate) async fn send<Q: UnaryRequest>(
         .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
 }
 
-/// Writes the steps in one request. Returns [`Written::TooLarge`] only for several steps, so that the caller
-/// can split them.
+/// Writes the steps in one request. If the request is too large and has several steps, returns
+/// [`Written::TooLarge`], so that the caller splits them. A single step that is too large goes to
+/// [`write_too_large`].
 pub(crate) async fn write_batch(
     cluster: &Cluster,
     steps: &mut [Step],
@@ -269,7 +272,8 @@ pub(crate) async fn write_batch(
 }
 
 /// Writes a value that fits into a put, but not into a transaction. A put compares nothing, so it is used
-/// only for a key that `--overwrite` names.
+/// only for a key that `--overwrite` names (`rules.named`). Any other step is marked as too large.
+/// `step.wanted` is the version to write.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
         match send::<PutRequest>(cluster, 1, put(wanted).encode_to_vec()).await {
@@ -289,7 +293,7 @@ async fn write_compared(
     steps: &mut [Step],
     rules: &mut Rules,
 ) -> Result<Written, Failure> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_LEASE_ATTEMPTS {
         let each: Vec<&Step> = steps.iter().filter(|step| step.action.writes()).collect();
         if each.is_empty() {
             return Ok(Written::Done(None));

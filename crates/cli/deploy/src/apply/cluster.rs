@@ -56,8 +56,8 @@ impl Cluster {
     /// unknown.
     pub(super) fn observe(&self, hosts: &[&String]) -> BTreeMap<String, Result<Server, String>> {
         let visits = self.runtime.block_on(join_all(hosts.iter().map(|host| self.visit(host))));
-        // A member is identified by the host of its peer URL. Its name is used instead if it has no such URL,
-        // or if only the name is among `hosts`.
+        // A member is identified by the host of its peer URL. The member's name is used instead in two cases:
+        // the member has no valid peer URL, or `hosts` contains its name but not the host of that URL.
         let host_of = |member: &Member| {
             let url = member.peer_ur_ls.first().and_then(|url| Url::parse(url).ok());
             match url.map(|url| url.host.trim_matches(['[', ']']).to_ascii_lowercase()) {
@@ -91,7 +91,7 @@ impl Cluster {
     }
 
     /// Returns a server's overview (Cairn's extended status), its member list, and a `Server` in which only
-    /// readiness, differing data and authentication are filled in.
+    /// `is_ready`, `has_differing_data` and `has_authentication` are filled in.
     async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
         let client = self.connect(host).await?;
         // This linearizable read shows whether the server is ready, and makes the following responses
@@ -102,7 +102,8 @@ impl Cluster {
                 .is_ok();
         let overview = send(&client, OverviewRequest {}).await?;
         // A member whose data differs from the majority's serves no keys, but votes. It counts as ready, so
-        // that the others may restart, for example to enable --auto-repair.
+        // that `apply` may restart the other members, for example to enable --auto-repair. Such a member
+        // refuses the read above, so a linearizable member list shows instead whether it reaches a quorum.
         let has_differing_data =
             !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers));
         if has_differing_data {

@@ -35,13 +35,13 @@ pub(super) struct Goal {
     pub is_files_only: bool,
     /// The machines in `--overwrite`, whose manual changes or lost data the operator gives up.
     pub overwrite: Hosts,
-    /// For each new machine that this run leaves out, the reason. `fitness` decides that once, before the
-    /// first change.
+    /// For each new machine that this run leaves out, the reason. The module `fitness` decides that once,
+    /// before the first change.
     pub unfit: BTreeMap<String, String>,
 }
 
 /// The contents of `/etc/cairn`, wanted or observed. In an observed one, values that the folder does not know
-/// are replaced by keyed digests: see `sealed`.
+/// are replaced by keyed digests, so that no secret leaves the machine: see the module `sealed`.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Config {
     pub variables: Variables,
@@ -51,7 +51,8 @@ pub(super) struct Config {
     pub tls: [Tls; 2],
 }
 
-/// One CA file with its certificate and revocation list. Certificates are given by their serial numbers.
+/// A machine's TLS files for clients or for peers: the CA file, the machine's certificate and the revocation
+/// list. Certificates are given by their serial numbers.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Tls {
     pub cas: BTreeSet<String>,
@@ -90,17 +91,19 @@ pub(super) struct Machine {
     pub settings: String,
     /// The variables that the unit sets before `cairn.env`, and those that it sets after it.
     pub unit_variables: [Variables; 2],
-    /// Whether the unit passes flags to the server, which `apply` does not read.
+    /// Whether the unit passes command-line flags to the server. `apply` does not read such flags.
     pub has_flags: bool,
     pub is_enabled: bool,
     pub process: Option<Process>,
-    /// What the service waits for, or why it has exited.
+    /// What the service waits for, or why it has exited. Unless it is empty, the text begins with `: `, so
+    /// that it can be appended to a message.
     pub status: String,
     /// The digest of the installed binary.
     pub binary: Option<String>,
     /// The path that the unit starts.
     pub command: String,
-    /// Whether an archive can be installed, and whether a Debian package can.
+    /// Which kinds of [`Package`] the machine can install: an archive at index 0, and a Debian package at
+    /// index 1.
     pub accepts: [bool; 2],
     pub architecture: String,
     /// The version of systemd.
@@ -367,8 +370,8 @@ impl Goal {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
         };
         history.written.extend(self.configs.iter().map(|(host, config)| (host.clone(), digests(config))));
-        // Machines that were removed from the folder during this run are not in `self.history`, and so are
-        // kept too.
+        // `self.history` is the history as this run read it. A machine that was removed from the folder since
+        // then is only in `history`, and stays in `history.removed` too.
         history.removed = &history.removed - &(&self.history.removed - absent);
         history.absent = absent & &history.removed;
         history.is_complete = true;
@@ -430,9 +433,13 @@ impl Goal {
             _ => format!("a new {name}"),
         };
         let reloaded = config.new_certificates(&machine.config);
-        let is_read =
+        // A new file needs a restart if the settings name it, and the server does not reload it by itself.
+        let is_read_only_at_start =
             |name: &&str| !reloaded.contains(name) && named_files(&wanted).any(|(_, file)| file == *name);
-        let files = config.new_files(&machine.config).filter(is_read).map(|name| format!("a new {name}"));
+        let files = config
+            .new_files(&machine.config)
+            .filter(is_read_only_at_start)
+            .map(|name| format!("a new {name}"));
         // The running process may be older than the binary or the files that are already installed.
         let unread = machine
             .process

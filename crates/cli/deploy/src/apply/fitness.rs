@@ -1,8 +1,9 @@
 //! Checks whether the machines that a run creates or adds can work. A machine that cannot is *unfit*. That is
 //! decided once, before the first change.
 //!
-//! An unfit machine makes the whole run fail, unless the run also has urgent steps, which revoke, renew,
-//! remove or recover. In that case only the new machines are left out.
+//! An unfit machine makes the whole run fail, unless the run also has *urgent* steps: those that revoke or
+//! renew certificates, remove machines, or recover lost members. In that case the run continues, and leaves
+//! out only the new machines.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -58,7 +59,8 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
         Action::Restart => step.hosts.is_disjoint(&goal.standbys),
         action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
     };
-    // `is_empty` means that the cluster does not exist yet. It is never created without all its machines.
+    // `is_empty` means that the cluster does not exist yet. A cluster is never created without all its
+    // machines.
     if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_urgent)) {
         let others =
             plan.left_out.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
@@ -69,8 +71,8 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
 
 /// Returns all reasons why a new machine cannot work. Each continues a sentence that begins with the host.
 fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Vec<String> {
-    // The first check is whether the host is the machine's own address, and whether a package fits the
-    // machine.
+    // `installation` fails if the host is not the machine's own address, or if the package of Cairn cannot be
+    // installed on the machine.
     let mut reasons = Vec::from_iter(installation(goal, machine).err());
     if let Some(version) = machine.systemd.filter(|version| *version < OLDEST_SYSTEMD) {
         reasons.push(format!(
@@ -128,9 +130,9 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     reasons
 }
 
-/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard as `host`
-/// conflicts with every address. As `other`, `::` conflicts with every address, and `0.0.0.0` with those of
-/// IPv4.
+/// Whether a listener at `other` keeps a server from binding the same port at `host`. If `host` is a
+/// wildcard, it conflicts with every listener. A listener at `::` conflicts with every `host`, and a listener
+/// at `0.0.0.0` with every `host` except an IPv6 address.
 fn overlap(host: &str, other: IpAddr) -> bool {
     match if host == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>() } {
         Ok(own) => {
@@ -151,6 +153,8 @@ fn is_recovery(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> boo
     // A machine that was just removed and is not ready counts as lost. Absent machines were dealt with by an
     // earlier run.
     let has_lost = goal.history.removed.difference(&goal.history.absent).any(|other| !facts.is_ready(other));
+    // `owns` means that the machine already has this cluster's settings, so it has lost its data. `overwrite`
+    // lists the machines whose lost data the operator has given up with `--overwrite`.
     !is_empty(goal, facts)
         && (lacks_voters || has_lost || goal.owns(machine) || goal.overwrite.contains(host))
 }

@@ -1,7 +1,7 @@
 //! A randomized test of `apply`. It generates folders, machines and *jobs*, which are changes that an
-//! operator makes. It runs a job once undisturbed, and then with a fault at each of its events, after which
-//! an operator with a stale folder tries too. `model/world.rs` asserts that each step is safe. This file
-//! asserts that a run follows its plan, and that jobs finish.
+//! operator makes. It runs a job once undisturbed, and then with a fault at each of its events. After some of
+//! these faults, another operator runs `apply` with a stale copy of the folder. `model/world.rs` asserts that
+//! each step is safe. This file asserts that a run follows its plan, and that jobs finish.
 //!
 //! A job is *sound* if a healthy cluster must be able to finish it. An *event* is a request of the run to the
 //! model, such as an observation or a step. The model's server exits or hangs if its log level or binary is
@@ -31,6 +31,7 @@ use world::{Fault, Model, Node};
 #[derive(Clone, Default)]
 struct Operator {
     goal: Goal,
+    /// The settings that all machines share.
     shared: Variables,
     tls: Tls,
     /// The revoked certificates of users.
@@ -131,7 +132,7 @@ impl Model {
         self.operator.goal.standbys.extend(is_standby.then_some(host));
     }
 
-    /// Changes the folder or the machines. Returns whether a healthy cluster must finish the job.
+    /// Draws a random job, and changes the folder or the machines for it. Returns whether the job is sound.
     fn draw_job(&mut self, random: &mut Random) -> bool {
         let number = random.next_u64();
         let operator = &mut self.operator;
@@ -144,6 +145,8 @@ impl Model {
             1 => operator.goal.packages[0].binary = number.to_string(),
             2 => self.add(random.one_in(2)),
             3 if size > 1 => operator.remove(&host),
+            // A machine is replaced by a new one. In job 5 its certificates are also revoked, and in job 6 it
+            // has lost power.
             job @ 4..=6 if size > 1 => {
                 operator.remove(&host);
                 if job == 5 {
@@ -164,6 +167,7 @@ impl Model {
                 operator.revoke(&host);
                 operator.issue(&host, number);
             }
+            // A machine is wiped, and the operator gives up its data with `--overwrite`.
             8 => {
                 operator.goal.overwrite.insert(host.clone());
                 *self.node(&host) = Node::default();
@@ -206,7 +210,8 @@ impl Model {
                 is_sound = false;
             }
             14 => self.nodes.values_mut().for_each(|node| node.machine.process = None),
-            // All disks are unmounted, or all machines are listed anew while the old ones are off.
+            // The data seem to be gone. Either all machines are off and the folder lists new ones instead
+            // (`is_moved`), or all data disks are unmounted.
             15 if operator.goal.exists => {
                 let is_moved = random.one_in(2);
                 (operator.goal.exists, operator.goal.creates, is_sound) = (random.one_in(2), true, false);
@@ -254,10 +259,16 @@ impl Model {
                 .flat_map(|step| hosts(&step.hosts).into_iter().map(|host| (step.action, host))),
         );
         for (action, host) in self.performed.difference(&planned) {
+            // Three kinds of steps need not be in the plan: a snapshot, the clients' half of a planned
+            // installation of both revocation lists, and any step but a removal on a machine that was to be
+            // started.
             let was_to_start =
                 [Action::Start, Action::Join].iter().any(|start| planned.contains(&(*start, host.clone())));
-            let is_part = *action == Action::ClientList && planned.contains(&(Action::Lists, host.clone()));
-            assert!(*action == Action::Snapshot || is_part || *action != Action::Remove && was_to_start);
+            let is_part_of_lists =
+                *action == Action::ClientList && planned.contains(&(Action::Lists, host.clone()));
+            assert!(
+                *action == Action::Snapshot || is_part_of_lists || *action != Action::Remove && was_to_start
+            );
         }
         let plan = result?;
         outcome(&plan, self.operator.goal.history.is_creating)?;
@@ -295,7 +306,7 @@ impl Model {
         Ok(())
     }
 
-    /// Ends a fault, and lets some time pass.
+    /// Ends the fault of `host`, whose state before the fault was `earlier`, and lets some time pass.
     fn heal(&mut self, host: &str, earlier: &Node) {
         let node = self.node(host);
         let boots = node.is_off && !earlier.is_off && node.machine.is_enabled;
@@ -364,6 +375,8 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                     let _ = world.apply();
                 }
                 world.heal(&host, &model.nodes[&host]);
+                // If a dry run advises starting the machine, and it ran before the fault, the operator starts
+                // it.
                 let advice = world.dry_run().map_or_else(|why| why, |plan| plan.notes.concat());
                 if (advice.contains("First start")
                     || advice.contains(&format!("{host} is stopped, but counts")))

@@ -29,6 +29,8 @@ pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Re
     for (name, bytes) in files.iter().filter(|(name, _)| files::is_public(name)) {
         std::fs::write(dir.path().join(name), bytes).map_err(|error| error.to_string())?;
     }
+    // Each pair has the file names, without extension, of a CA and of the machine's own certificate from that
+    // CA.
     let tls = [("ca", "server"), ("peer-ca", "peer")].map(|(ca, own)| {
         let [cas, own] = [ca, own].map(|name| Issued::in_file(&dir.path().join(format!("{name}.crt"))));
         let revoked = Serial::revoked_by(&dir.path().join(format!("{ca}.crl"))).ok();
@@ -47,7 +49,8 @@ pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Re
 }
 
 /// Observes a machine over SSH. `wanted` is the folder's configuration for it, or `None` if the machine was
-/// removed from the folder.
+/// removed from the folder. `seal` has the key with which the remote script digests secrets, and the names of
+/// the variables that the digest of the settings omits (`uncounted`).
 pub(super) fn machine(
     session: &mut Session,
     host: &str,
@@ -68,6 +71,7 @@ pub(super) fn machine(
         // `running` is the path of the process's executable, and `installed` is the resolved path of the
         // unit's command.
         has_old_binary: get("running") != get("installed"),
+        // `outdated` is 1 if a step has installed new files, and has failed before it restarted this process.
         has_old_files: get("outdated") == "1",
     });
     let status =
@@ -131,8 +135,9 @@ pub(super) fn machine(
     Ok(machine)
 }
 
-/// Whether the service would run the binary of an archive once that is installed, and the same for a Debian
-/// package. An archive's binary replaces a symbolic link at its path, and leaves the link's target alone.
+/// Whether installing each kind of package would give the service its binary: index 0 is for an archive, and
+/// index 1 for a Debian package. An archive's binary replaces a symbolic link at its path, and leaves the
+/// link's target alone.
 fn accepts(found: &Files) -> [bool; 2] {
     let get = |name| text(found, name).trim().to_owned();
     let is_debian = get("installed") == DEBIAN_BINARY;
@@ -191,6 +196,7 @@ pub(super) fn directories(variables: &Variables) -> [&str; 2] {
     ]
 }
 
+/// The path of the share, if the backup URL names a directory.
 pub(super) fn share(variables: &Variables) -> Option<&str> {
     value(variables, BACKUP_URL).strip_prefix("file://")
 }

@@ -9,10 +9,11 @@
 //!    and start the standbys.
 //! 4. Restart the standbys, the followers and the leader: first all for the package, after a snapshot, and
 //!    then for the settings.
-//! 5. Update the lists of machines, for which members need no restart.
+//! 5. Install the remaining changes that need no restart, such as a new list of machines in the settings.
 //!
-//! A removed member is *living* if it is ready, and *dead* otherwise. To *leave out* a machine is to record
-//! why this run cannot make it match the folder.
+//! The *package* is the release of Cairn that is to be installed. A machine is *ready* if its server serves
+//! linearizable reads. A removed member is *living* if it is ready, and *dead* otherwise. To *leave out* a
+//! machine is to record why this run cannot make it match the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,11 +28,11 @@ pub(super) enum Action {
     Lists,
     /// Installs only the revocation list for clients, which cannot cost the quorum.
     ClientList,
-    /// Installs any package and all files, and starts nothing.
+    /// Installs all files, and the package if there is a new one. Starts nothing.
     Prepare,
     /// Like `Start`, with settings that allow a new cluster.
     Create,
-    /// Installs any package and all files, and starts the service unless it runs with them.
+    /// Like `Prepare`, and then starts the service, unless it already runs with these files and this package.
     Start,
     /// Like `Start`, for a machine that is not a member yet.
     Join,
@@ -41,7 +42,8 @@ pub(super) enum Action {
     Remove,
     /// Stops and disables the service of a removed machine.
     Disable,
-    /// Revokes the certificates of removed machines in the folder, and installs the lists on all others.
+    /// Revokes the certificates of removed machines in the folder, and installs the revocation lists on all
+    /// other machines.
     Revoke,
     Snapshot,
     /// Installs the package, and restarts.
@@ -77,7 +79,8 @@ const MOVE_ASIDE: &str = "To replace that data with the cluster's, stop cairn.se
 
 pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
-    // If SSH reaches too few machines for a safe change, the only possible step is to revoke users.
+    // If SSH reaches too few machines for a safe change, the only possible step is to install the revocation
+    // list for clients.
     if let Err(why) = refusals::reach(goal, facts) {
         let Some(step) = client_list(goal, facts).filter(|_| !goal.is_files_only) else { return Err(why) };
         return Ok(Plan { steps: vec![step], left_out: [(String::new(), why)].into(), ..Plan::default() });
@@ -256,6 +259,7 @@ impl<'a> Planner<'a> {
                 facts.server(host).is_some() || facts.machine(host).is_some_and(is_waiting)
             });
         let mut stopped = Vec::new();
+        // The IDs of the restores from which the members' data comes. `Hosts` is only a set of strings here.
         let mut origins = Hosts::new();
         for (host, machine) in self.members().filter(|(_, machine)| machine.data == Data::Member) {
             origins.insert(machine.origin.clone());
@@ -268,9 +272,9 @@ impl<'a> Planner<'a> {
                 stopped.push(host);
             }
         }
-        let unknown =
+        let unreachable_standby =
             goal.standbys.iter().find(|host| facts.machine(host).is_none() && !goal.revoked.contains(*host));
-        let risk = match unknown {
+        let risk = match unreachable_standby {
             _ if facts.quorum().is_some() => None,
             Some(standby) => Some(format!(
                 "stays stopped, since the standby {standby} is unreachable and may have been promoted. If \
@@ -404,11 +408,11 @@ impl<'a> Planner<'a> {
             }
         }
         for host in living {
-            let absent = goal
+            let not_joined = goal
                 .members()
                 .find(|other| !self.voters.contains(*other))
                 .map(|other| format!("{other} has not joined"));
-            self.remove(host, absent.or(self.why_others_unready(host)), "remove the member");
+            self.remove(host, not_joined.or(self.why_others_unready(host)), "remove the member");
         }
         for host in &goal.history.removed {
             match facts.machine(host) {
@@ -473,8 +477,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans rolling restarts in this order. All machines are first restarted for the package, and only then
-    /// for the settings, since an older release may not know the new settings.
+    /// Plans rolling restarts of the machines in `order`, one after the other. All machines are first
+    /// restarted for the package, and only then for the settings, since an older release may not know the new
+    /// settings.
     fn restart_in_order(&mut self, order: &[String]) {
         let Planner { goal, facts, .. } = *self;
         for (action, host) in [Action::Upgrade, Action::Restart]
@@ -483,10 +488,12 @@ impl<'a> Planner<'a> {
         {
             let is_done = self.has_step(host, &[Action::Create, Action::Start, Action::Join, action])
                 || self.plan.left_out.contains_key(host);
-            let is_listed = |machine: &&Machine| {
+            let is_restartable = |machine: &&Machine| {
                 goal.configs.contains_key(host) && machine.process.is_some() && machine.data != Data::None
             };
-            let Some(machine) = facts.machine(host).filter(is_listed).filter(|_| !is_done) else { continue };
+            let Some(machine) = facts.machine(host).filter(is_restartable).filter(|_| !is_done) else {
+                continue;
+            };
             let mut text = match (action, goal.new_package(machine), goal.changes(host, machine)) {
                 (Action::Upgrade, Some(package), _) => {
                     let version = facts.server(host).map_or("the package", |server| &server.version);
@@ -600,6 +607,7 @@ impl<'a> Planner<'a> {
         let mut text =
             format!("{}: {text}", if hosts.is_empty() { "cluster".to_owned() } else { listed(&hosts) });
         if matches!(action, Action::Prepare | Action::Create | Action::Start | Action::Join) {
+            // The new packages and the changes that the step's text names.
             let mut extras = Hosts::new();
             for (host, _, machine) in self.goal.reached(self.facts).filter(|(host, ..)| hosts.contains(*host))
             {
@@ -632,8 +640,9 @@ impl Action {
         matches!(self, Action::Certificates | Action::Lists | Action::ClientList)
     }
 
-    /// Whether the action withdraws access, or prepares that. Such a step needs no package, and is performed
-    /// even after another machine has failed.
+    /// Whether the action takes away the access of a machine or a user, or prepares that, as new certificates
+    /// do before the old ones are revoked. Such a step needs no package, and is performed even after another
+    /// machine has failed.
     pub(super) fn withdraws(self) -> bool {
         self.is_reloaded() || matches!(self, Action::Remove | Action::Disable)
     }

@@ -25,17 +25,20 @@ pub(super) struct RealWorld<'a> {
     pub goal: &'a Goal,
     /// The wanted contents of `/etc/cairn`, by host.
     pub files: BTreeMap<String, Files>,
-    /// The contents of the packages, by their path.
+    /// The contents of Cairn's release packages (Debian packages or archives), by their local path.
     pub packages: BTreeMap<String, Vec<u8>>,
     pub sessions: BTreeMap<String, SessionAttempt>,
-    /// The removed hosts whose name or address now leads to a listed machine. They count as empty.
+    /// The removed hosts whose name or address now leads to a listed machine. They are not observed over SSH,
+    /// and count as machines without data or a server.
     pub reused: Hosts,
     /// The removed, absent machines that have not responded in this run. They are not queried again, because
     /// that would delay every observation.
     pub unresponsive: Hosts,
-    /// The key and the digests with which settings are compared, so that machines need not print secrets.
+    /// A hashing key and digests. Settings are compared by their digests, so that machines need not print
+    /// secrets.
     pub seal: Seal,
     pub cluster: Cluster,
+    /// Whether this run has saved the snapshot that precedes an upgrade.
     pub has_snapshot: bool,
     pub began: Instant,
 }
@@ -63,8 +66,8 @@ impl RealWorld<'_> {
         Ok(facts)
     }
 
-    /// Fails unless every session still responds. A remote shell that responds still holds its machine's
-    /// lock.
+    /// Fails unless every session still responds. The remote shell of each session holds a lock on its
+    /// machine, so a response proves that this run still has the lock.
     fn check_locks(&mut self) -> Result<(), String> {
         for (host, session) in &mut self.sessions {
             if let Ok(session) = session {
@@ -113,7 +116,8 @@ impl RealWorld<'_> {
         let uid = uid.unwrap_or(379).to_string();
         let variables = machine.environment(config);
         let writable = writable(&variables);
-        // These actions may also install a package and create directories. The others only replace files.
+        // `Files` and the actions whose files a running server reloads (`is_reloaded`) only replace files.
+        // All other actions may also create directories and, except for `Restart`, install a package.
         let installs = !action.is_reloaded() && action != Files;
         let package = goal.new_package(machine).filter(|_| installs && action != Restart);
 
@@ -128,8 +132,8 @@ impl RealWorld<'_> {
             calls.extend(places.map(|dir| vec!["provide", dir]));
             calls.extend(share(&variables).map(|path| vec!["provide_share", path]));
             // `allow` adds the `writable` lines to the unit. That is needed on a new or stopped machine, and
-            // for a new share. It is also needed with an archive, which replaces the unit file and so drops
-            // any such lines that the operator has added.
+            // for a new share. It is also needed if the package is an archive, whose installation replaces
+            // the unit file and so drops any such lines that the operator has added.
             let has_new_places = !machine.is_in_use()
                 || package.is_some_and(|one| !one.is_debian)
                 || is_stopped && writable.contains("ReadWritePaths")
@@ -162,7 +166,8 @@ impl RealWorld<'_> {
 }
 
 /// The lines that the unit needs so that the service may write to directories outside of its defaults. The
-/// lines must not name the share, or the member could not start while the share is down.
+/// lines must not name the share, or the member could not start while the share is down. A share outside the
+/// defaults is made writable by `ProtectSystem=full` instead.
 fn writable(variables: &Variables) -> String {
     let is_other = |path: &&str| {
         path.starts_with('/')

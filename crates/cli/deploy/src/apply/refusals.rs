@@ -1,5 +1,5 @@
-//! The conditions under which `apply` refuses to run. [`check`] forbids all steps. [`reach`] still allows the
-//! step that revokes users.
+//! The conditions under which `apply` refuses to run. A refusal by [`check`] forbids all steps. After a
+//! refusal by [`reach`], `apply` still performs the step that revokes users' certificates.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +32,7 @@ pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let lines = Vec::from_iter(goal.reached(facts).filter_map(|(host, config, machine)| {
         let result = ownership(goal, host, config, machine)
             .and_then(|()| settings(facts, host, config, machine))
+            // `unfit` has the new machines that this run leaves out, so nothing is installed on them.
             .and_then(|()| if goal.unfit.contains_key(host) { Ok(()) } else { installation(goal, machine) })
             .and_then(|()| backups(goal, host, config, machine))
             .and_then(|()| trust(config, machine));
@@ -116,8 +117,8 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
     Ok(())
 }
 
-/// Refuses to give a member with data a new backup location that is not mounted. For empty machines,
-/// `fitness` decides that.
+/// Refuses to give a member with data a new backup location that is not mounted. For machines without data,
+/// the module `fitness` checks the mount instead.
 fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let is_new = value(&machine.environment(config), BACKUP_URL) != value(&machine.current(), BACKUP_URL);
     let is_member = machine.data != Data::None && !goal.standbys.contains(host);
@@ -133,6 +134,8 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
         "runs a server outside of cairn.service: port 2379 responds although the service is stopped. Stop \
          that server first"
     );
+    // The service's environment with the folder's settings (`wanted`), and with the installed ones
+    // (`current`).
     let wanted = machine.environment(config);
     let current = machine.current();
     refuse_if!(
@@ -176,8 +179,8 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
         );
     }
     // One member with too small a quota stops all writes, so the new quota must cover the bytes in use. A
-    // member that already exceeds its quota counts only with that quota, so that an unchanged quota is not
-    // refused.
+    // member that already exceeds its present quota counts as using exactly that quota, so that an unchanged
+    // quota is not refused. `least` is the smallest use among the serving members.
     let least =
         facts.serving().map(|(_, server)| server.bytes_in_use.min(server.quota)).min().unwrap_or_default();
     refuse_if!(
@@ -196,7 +199,7 @@ pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String>
         "is not an address of the machine that SSH reaches by that name. Give `cairn init` each machine's \
          own address, without NAT or an SSH alias"
     );
-    // `accepts` has whether an archive can be installed, and whether a Debian package can.
+    // `accepts[0]` is true if an archive can be installed, and `accepts[1]` if a Debian package can.
     refuse_if!(
         !goal.packages.is_empty() && machine.accepts == [false; 2],
         "runs {}, which no package replaces. Upgrade that file yourself, and leave out --package. Or let \
@@ -326,7 +329,8 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let guessed =
         || Hosts::from_iter(goal.members().chain(goal.revoked.difference(&goal.history.removed)).cloned());
     let voters = facts.quorum().map_or_else(|| &guessed() - &goal.standbys, |quorum| quorum.voters.clone());
-    // These machines have a certificate that the new lists revoke, and this run cannot give them a new one.
+    // These machines have a certificate that the new revocation lists revoke, and this run cannot give them a
+    // new one.
     let cut_off = goal.cut_off(facts);
     let waiting = listed(cut_off.iter().filter(|host| goal.configs.contains_key(*host)));
     refuse_if!(
@@ -355,8 +359,8 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses to create an empty cluster unless `--create` is given, and all machines prove that no cluster has
-/// run before.
+/// Allows the creation of an empty cluster only if `--create` is given and all machines prove that no cluster
+/// has run before.
 fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(
         goal.configs

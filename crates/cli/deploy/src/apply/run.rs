@@ -15,7 +15,8 @@ use super::refusals::is_empty;
 
 /// How long a started machine must stay ready before the run continues with the next one.
 const PROBATION: Duration = Duration::from_secs(10);
-/// How long the facts may contradict the plan, as they do during an election.
+/// How long planning is retried while it fails or yields a plan that was not approved, as it can during an
+/// election.
 const SETTLING: Duration = Duration::from_secs(30);
 
 pub(super) const UNFINISHED: &str = "The creation of the cluster has not finished";
@@ -23,6 +24,7 @@ pub(super) const UNFINISHED: &str = "The creation of the cluster has not finishe
 /// What the folder records about the creation of its cluster.
 #[derive(Clone, Copy)]
 pub(super) enum Milestone {
+    /// The step that creates the cluster is about to be performed.
     Begun,
     /// A machine has data.
     Exists,
@@ -41,12 +43,15 @@ pub(super) trait World {
     /// Performs an action on `host`, which is empty for an action on the whole cluster. Changes nothing if
     /// the lock of any machine is lost.
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
-    /// Puts back the files that [`Action::Restart`] has replaced.
+    /// Puts back the files that [`Action::Restart`] has replaced, and restarts the service if `restarts` is
+    /// set.
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
-    /// Revokes machines in the folder, and ends their sessions. Returns the lists for clients and for peers.
+    /// Revokes the certificates of these machines in the folder, and ends the SSH sessions to them. Returns
+    /// the new revocation lists for clients and for peers.
     fn revoke(&mut self, hosts: &Hosts) -> Result<[Option<BTreeSet<String>>; 2], String>;
     fn record(&mut self, milestone: Milestone) -> Result<(), String>;
     fn report(&mut self, line: &str);
+    /// Waits before the next observation.
     fn pause(&mut self);
     fn now(&self) -> Duration;
 }
@@ -121,6 +126,7 @@ pub(super) fn run(
                 hosts: in_use.map(|(host, ..)| host.clone()).collect(),
                 ..step
             };
+            // `failures::withdraw` performs a step that withdraws access, and goes on if a machine fails.
             failures::withdraw(world, goal, &lists, &facts, approved, &performed_steps, timeout)?;
         } else if step.action.withdraws() {
             failures::withdraw(world, goal, &step, &facts, approved, &performed_steps, timeout)?;
@@ -131,8 +137,8 @@ pub(super) fn run(
     }
 }
 
-/// The result of the command. It fails if the final plan leaves a machine out, or if the folder records an
-/// unfinished creation.
+/// The result of the command. It fails if the final plan *leaves out* a machine, which then still differs
+/// from the folder, or if the folder records an unfinished creation.
 pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
     let lines =
         Vec::from_iter(plan.left_out.values().map(String::as_str).chain(is_creating.then_some(UNFINISHED)));
@@ -141,8 +147,9 @@ pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
 
 /// Whether the approval of the step `approved` also permits `step`.
 fn covers(approved: &Step, step: &Step) -> bool {
-    // An approved start also covers the steps for a running machine, because the machine may have come up by
-    // itself, with its earlier files.
+    // An approved start or join also covers the steps for a running machine, because the machine may have
+    // come up by itself, with its earlier files. An approval of both revocation lists covers the clients'
+    // list alone.
     let is_part = matches!(approved.action, Action::Start | Action::Join)
         && matches!(
             step.action,
@@ -234,8 +241,8 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
         false => facts.server(host).is_some() || before.server(host).is_none(),
     };
     let began = world.now();
-    // These are the process IDs at the first observation. A different ID later means that the service has
-    // exited.
+    // `first` holds the process ID of each host's service at the first observation. A different ID later
+    // means that the service has exited.
     let mut first = None;
     let mut ready_since = None;
     let mut reported = began;

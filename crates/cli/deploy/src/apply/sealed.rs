@@ -4,7 +4,8 @@
 //! `remote/sealed.sh` *seals* each variable and file: it prints only a keyed digest, with a key that is new
 //! for each run and travels only to the machine. It also prints the few values that are known to be harmless.
 //! [`Seal::open`] replaces each digest by the known value that has this digest. A digest that matches no
-//! known value stays, as a placeholder for the value.
+//! known value stays, as a placeholder for the value. For a file, the sealed value is its *plain digest*,
+//! which is computed without the key.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::folder::{Files, uncounted};
 
 pub(super) struct Seal {
     pub key: String,
-    /// The variables that the digest of the settings leaves out.
+    /// The names of the variables that are left out of the digest of the settings as a whole.
     pub uncounted: Vec<&'static str>,
     /// The values and plain digests of the folder, by their keyed digest.
     known: BTreeMap<String, String>,
@@ -64,9 +65,10 @@ impl Seal {
         (self.of(&format!("{name}={value}\0")), value.to_owned())
     }
 
-    /// Decodes the output of the script. Its fact `digests` has a line for each sealed item, with the digest
-    /// and a label: `SOURCE.NAME` for a variable, `content.N` for the Nth file in the fact `names`, or
-    /// `settings`.
+    /// Decodes `found`, the output of the script, which consists of named sections. The section `digests` has
+    /// a line for each sealed item, with the keyed digest and a label. The label is `SOURCE.NAME` for a
+    /// variable, `content.N` for the Nth file in the section `names`, or `settings`. `SOURCE` is where the
+    /// variable is set: `file` (`cairn.env`), `before` or `after` (the unit), or `process`.
     pub(super) fn open(&self, found: &Files) -> Report {
         let [digests, names, harmless] = ["digests", "names", "harmless"].map(|name| text(found, name));
         let digests = BTreeMap::from_iter(
@@ -74,29 +76,32 @@ impl Seal {
         );
         let harmless = harmless.split('\0').filter_map(|pair| pair.split_once('='));
         let harmless = BTreeMap::from_iter(harmless.map(|(name, value)| self.variable(name, value)));
+        // Returns the value with this digest: one of the folder's values, a harmless one, or the empty
+        // string.
         let known = |name: &str, digest: &str| match self.known.get(digest).or(harmless.get(digest)) {
             None => (self.variable(name, "").0 == digest).then(String::new),
             value => value.cloned(),
         };
         let opened = |name: &str, digest: &str| known(name, digest).unwrap_or(digest.to_owned());
         // Returns the digests whose label has a prefix, each with the rest of its label.
-        let below = |prefix: String| {
+        let with_prefix = |prefix: String| {
             Vec::from_iter(
                 digests.iter().filter_map(|(label, digest)| Some((label.strip_prefix(&prefix)?, *digest))),
             )
         };
         let variables = |source: &str| {
-            let all = below(format!("{source}.")).into_iter().filter(|(name, _)| !name.contains('.'));
+            let all = with_prefix(format!("{source}.")).into_iter().filter(|(name, _)| !name.contains('.'));
             Variables::from_iter(all.map(|(name, digest)| {
                 // A list of secrets also has a digest for each item, labeled `SOURCE.NAME.N`, so that the
                 // known items of an unknown list are recognized.
-                let value =
-                    known(name, digest).unwrap_or_else(|| match &below(format!("{source}.{name}."))[..] {
+                let value = known(name, digest).unwrap_or_else(|| {
+                    match &with_prefix(format!("{source}.{name}."))[..] {
                         [] => digest.to_owned(),
                         items => {
                             Vec::from_iter(items.iter().map(|(_, digest)| opened(name, digest))).join(",")
                         }
-                    });
+                    }
+                });
                 (name.to_owned(), value)
             }))
         };
@@ -126,8 +131,8 @@ mod tests {
     use crate::env_file::variables;
     use crate::folder::settings_digest;
 
-    /// Runs the real script on a `cairn.env`, and on a process with its variables. Also returns all that it
-    /// has printed.
+    /// Runs the real script on a `cairn.env`, and on a process with its variables. Returns the report, and
+    /// all that the script has printed.
     fn report(shell: &str, text: &str, folder: Variables) -> (Report, String) {
         let work = tempfile::tempdir().unwrap();
         let mut goal = Goal::default();

@@ -3,8 +3,9 @@
 //! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each
 //! only after the remote side has requested it, so none appears in a process list or in sudo's log.
 //!
-//! The remote shell holds the machine's lock, and exits if it receives nothing for 45 seconds. A thread sends
-//! keep-alives between the calls. The shell ends each response with one of the [`MARKS`].
+//! The remote shell holds the machine's lock, which keeps other runs of `apply` away. The shell exits if it
+//! receives nothing for 45 seconds. A thread sends keep-alives between the calls. The shell ends each
+//! response with one of the [`MARKS`].
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -21,8 +22,9 @@ const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"pas
 const MARKS: [&str; 3] = ["@ok@", "@failed@", "@password@"];
 /// How long a remote command may run without any output. `ssh` notices a dead machine sooner.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often a keep-alive is sent. The remote shell exits after nine are missed.
+/// The time between two keep-alives. The remote shell exits after nine are missed.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The shell functions that are sent to the remote shell when a session begins.
 const SCRIPT: &str = concat!(
     include_str!("remote/session.sh"),
     include_str!("remote/sealed.sh"),
@@ -60,7 +62,8 @@ struct Pipes {
 }
 
 impl Session {
-    /// Opens a root shell on `host`, and prompts for sudo's password if `password` has none that works.
+    /// Opens a root shell on `host`, through sudo if needed. If sudo needs a password, and `password` is
+    /// empty or rejected, this prompts for one and stores it in `password`.
     pub(super) fn open(host: &str, user: &str, password: &mut Option<String>) -> Result<Session, OpenError> {
         let session = Session::spawn(host, user)
             .map_err(|error| OpenError::Fatal(format!("cannot run ssh: {error}")))?;
@@ -103,8 +106,9 @@ impl Session {
                 "-oConnectTimeout=10",
                 "-oServerAliveInterval=5",
                 "-oServerAliveCountMax=6",
-                // OpenSSH before 7.6 lacks the option RemoteCommand, and must ignore it. A narrower pattern
-                // than `*` would replace the IgnoreUnknown in the user's configuration.
+                // OpenSSH before 7.6 lacks the option RemoteCommand, and must ignore it. This IgnoreUnknown
+                // replaces the one in the user's configuration, so its pattern is `*`, which covers the
+                // user's pattern too.
                 "-oIgnoreUnknown=*",
                 "-oRemoteCommand=none",
             ])

@@ -1,8 +1,8 @@
 //! The record of all certificates that the CAs of a folder have issued, and their revocation lists.
 //!
 //! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also
-//! imports the certificates and lists that are in the folder. So a list never gets shorter, even if the
-//! record is lost or an earlier release has run.
+//! imports the certificates and revocation lists that are in the folder. So a revocation list never gets
+//! shorter, even if the record is lost, or if a release of Cairn that keeps no record has changed the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,10 +15,10 @@ use tls::{Holder, Issued, Serial, Signer};
 use crate::files::{PUBLIC, entries, read, write};
 
 const FILE: &str = "issued.json";
-/// The two CAs. Each is represented by a certificate `Holder` that it signs for, from which the name of its
-/// files follows.
+/// The two CAs. A `Holder` is the kind of party that a certificate is for, and stands here for the CA that
+/// signs such certificates. `Holder::ca_names` returns the base name of that CA's files, and its common name.
 const CAS: [Holder<'static>; 2] = [Holder::Server(&[]), Holder::Peer(&[])];
-/// Every machine's certificate has these names.
+/// The loopback names, which every machine's certificate has in addition to its host.
 pub(crate) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The user or machine that a certificate was issued to.
@@ -63,7 +63,7 @@ struct Stored {
     lists: BTreeSet<String>,
     /// The serial numbers of the CAs that have signed certificates that were not recorded.
     incomplete: BTreeSet<String>,
-    /// The machines that were revoked only because they had left the cluster.
+    /// The machines whose certificates were revoked only because the machines had left the cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     retired: BTreeSet<String>,
 }
@@ -229,8 +229,9 @@ impl Record {
         Ok(())
     }
 
-    /// Whether a file differs from a new list only in its date and its signature, which are never the same
-    /// twice.
+    /// Whether the revocation list in `file` need not be replaced by the new `list`: it has the same serial
+    /// numbers and the same signing key, and never expires. The bytes cannot be compared, because the date
+    /// and the signature differ each time that a list is signed.
     fn is_current(&self, file: &Path, list: &[u8]) -> bool {
         let ca = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
         let revoked =
@@ -332,8 +333,9 @@ fn signer(list: &[u8]) -> Option<&[u8]> {
     after(NEVER).and(after(KEY))?.get(..20)
 }
 
-/// Derives the owners of a certificate that was not recorded from its names. `cairn cert` adds the loopback
-/// names and the name of the machine on which it runs, so those count only if there are no others.
+/// The owners of an unrecorded certificate, derived from the names in it. `cairn cert` adds the loopback
+/// names and the name of the machine on which the command runs, so these added names count as owners only if
+/// the certificate has no other name.
 fn owners_in(certificate: &Issued) -> Vec<Owner> {
     if !certificate.common_name().is_empty() {
         return vec![Owner::User(certificate.common_name().to_owned())];

@@ -60,7 +60,7 @@ fn revoke(call: &Call) -> Result<String, Failure> {
     // The signer is needed only for root's new certificate. It is created first, so that an invalid `--days`
     // changes nothing.
     let signer = super::signer(call, &certs)?;
-    // These are the machines' directories, if the CAs belong to a cluster folder.
+    // If the CAs belong to a cluster folder, `machines` has that folder's subdirectory for each machine.
     let machines = machines(&certs);
     let mut record = Record::open(&certs, &machines)?;
     let owner = find_owner(&record, name, call.flags.text("only"))?;
@@ -128,8 +128,9 @@ fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
     let mut text = String::new();
     for machine in machines {
         let variables = env_file::variables(&read(&machine.join(SETTINGS))?);
-        // `LISTS` has the variables for the revocation lists, each with the path at which `apply` installs
-        // the list. A machine with another path would not read the new list.
+        // `LISTS` has the names of the settings that point to the revocation lists, each with the path at
+        // which `apply` installs the list. A machine whose setting has another path would not read the new
+        // list.
         for (name, path) in
             LISTS.into_iter().filter(|(name, path)| variables.get(*name).is_some_and(|own| own != path))
         {

@@ -26,8 +26,8 @@ pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
 struct Lines(Vec<(String, Assignment)>);
 
 impl Lines {
-    /// Prefixes a complaint's message with a file and line. It finds the first of the complaint's variables
-    /// that the operator has set, and uses the last assignment to that variable.
+    /// Prefixes a complaint's message with a file and line: those of the last assignment to the first of the
+    /// complaint's variables that the operator has set.
     fn place(&self, host: &str, (variables, message): &Complaint) -> String {
         match variables.iter().find_map(|name| self.0.iter().rfind(|(_, one)| one.name == *name)) {
             Some((place, _)) => format!("{place}: {message}"),
@@ -39,8 +39,9 @@ impl Lines {
 /// The variables that a message is about, and the message.
 type Complaint = (Vec<String>, String);
 
-/// Returns the `cairn.env` of `host`, and the files that it names from elsewhere in the folder. `before` and
-/// `after` are the generated lines around the shared settings.
+/// Returns the `cairn.env` of `host`, together with the files of the folder that its settings name. The
+/// *shared* settings are those in `cluster.env`. In `cairn.env`, the generated lines `before` precede them
+/// and the generated lines `after` follow them.
 pub(super) fn machine(
     folder: &Folder,
     host: &str,
@@ -50,6 +51,7 @@ pub(super) fn machine(
 ) -> Result<Files, String> {
     let shared_file = folder.dir.join(SHARED);
     let own_file = folder.dir.join(host).join(SETTINGS);
+    // The machine's `cairn.env` as the folder has it so far.
     let earlier = read(&own_file)?;
     // The comment line `OWN_LINES` separates the generated part, which begins with `HEADER`, from the lines
     // that the operator has added.
@@ -66,7 +68,7 @@ pub(super) fn machine(
     let mut shared = corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?;
     let corrected_own = corrected(&own_file, &own)?;
     // Only a standby has generated lines `after` the shared ones. The shared `ETCD_JOIN` lists the members,
-    // which a standby must not join, so it is removed.
+    // which a standby must not join, so that assignment is removed for a standby.
     for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
         shared.replace_range(one.span, "");
     }
@@ -131,8 +133,9 @@ pub(super) fn machine(
         }
         files.insert(file.to_owned(), bytes);
     }
-    // The server's parser opens backup keys and buckets. Those that only the machines can reach are replaced
-    // by local placeholders.
+    // The server's parser opens the backup keys and the bucket, but runs here and not on the machine. So it
+    // gets the keys' paths in the folder, or `cluster.env` as a placeholder if no key was found. A bucket's
+    // URL is replaced by a local one.
     let mut local = variables.clone();
     if !value(&variables, BACKUP_KEY).is_empty() {
         let keys = if keys.is_empty() { shared_file.display().to_string() } else { keys.join(",") };

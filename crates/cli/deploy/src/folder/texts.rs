@@ -19,7 +19,7 @@ pub(crate) const BACKUP_KEY: &str = "ETCD_BACKUP_KEY_FILE";
 pub(crate) const FOR_JOINING: [&str; 4] = [JOIN, STANDBYS, STATE, "ETCD_CLUSTER_SIZE"];
 
 const ALERTS: &str = include_str!("../../../../../docs/reference/alerts.yml");
-/// Where the links in [`ALERTS`] lead: to the page that the Debian package installs.
+/// The URL with which the links in [`ALERTS`] begin: the page that the Debian package installs.
 const RUNBOOK: &str = "file:///usr/share/doc/cairn/docs/monitoring.md";
 
 const DEFAULTS: &str = "\
@@ -47,12 +47,13 @@ pub(super) const HEADER: &str =
 pub(super) const OWN_LINES: &str =
     "# Add this machine's own settings below. `cairn init` keeps them, and a variable's last line counts.";
 
-/// The text of `cluster.env`, which the operator may edit.
+/// The text of `cluster.env`: the settings that all machines share. The operator may edit it.
 pub(crate) struct Shared(pub String);
 
 impl Shared {
     pub(crate) fn new() -> Result<Shared, String> {
         let mut shared = Shared(DEFAULTS.to_owned());
+        // `random(n)` returns n random 64-bit words in hexadecimal.
         shared.set("ETCD_CLUSTER_SECRET", &random(4)?);
         // The token is random, because clusters with the same addresses would otherwise have the same ID.
         shared.set("ETCD_INITIAL_CLUSTER_TOKEN", &random(1)?);
@@ -68,7 +69,8 @@ impl Shared {
             .unwrap_or_default()
     }
 
-    /// Sets a variable by replacing its last assignment, or by appending one. Other lines keep their numbers.
+    /// Sets a variable by replacing its last assignment, or by appending one. All other lines keep their line
+    /// numbers.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
         let line = env_file::line(name, value);
         match assignments(&self.0).into_iter().rfind(|one| one.name == name) {
@@ -78,8 +80,8 @@ impl Shared {
         }
     }
 
-    /// Adds the variables for the revocation lists. A variable that the operator has set is kept, because the
-    /// certificates on that list would otherwise be valid again.
+    /// Adds the variables for the revocation lists. If the operator has already set such a variable, its
+    /// value is kept. Otherwise the certificates that the operator's own list revokes would be valid again.
     pub(crate) fn add_lists(&mut self) {
         for (name, path) in LISTS {
             if !assignments(&self.0).iter().any(|one| one.name == name) {
@@ -118,7 +120,8 @@ impl Shared {
     }
 }
 
-/// The lines of a machine's `cairn.env` before and after the shared ones.
+/// The two generated parts of a machine's `cairn.env`: the lines before and the lines after those that come
+/// from `cluster.env`.
 pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> [String; 2] {
     let listen = match host.parse() {
         // A member at a loopback address listens only there, so that several such members can share a
@@ -145,11 +148,12 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://{peer}
     if members.iter().any(|member| member == host) {
         return [before, String::new()];
     }
-    // The standbys get each other in `ETCD_JOIN`, so that they form a cluster after a promotion.
+    // A standby's `ETCD_JOIN` lists all standbys, so that they form a cluster after a promotion.
     let join = if standbys.len() > 1 { format!("{JOIN}={}\n", standbys.join(",")) } else { String::new() };
     [before, format!("# This machine is a standby.\nETCD_REPLICA_OF={}\n{join}\n", members.join(","))]
 }
 
+/// The `cairn apply` command line for the folder `dir`, to be shown to the operator.
 pub(crate) fn apply_command(dir: &Path) -> String {
     match dir.to_string_lossy().as_ref() {
         "." | "cairn-cluster" => "cairn apply".to_owned(),

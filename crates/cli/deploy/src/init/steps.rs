@@ -7,8 +7,9 @@ use crate::quoted;
 
 pub(super) struct Steps<'a> {
     pub folder: &'a Folder,
-    /// The members and the standbys.
+    /// The hosts of the members, and then those of the standbys.
     pub lists: &'a [Vec<String>; 2],
+    /// Whether the instructions include the flags and the certificate for kube-apiserver.
     pub has_kubernetes: bool,
 }
 
@@ -20,6 +21,7 @@ impl Steps<'_> {
     pub(super) fn summary(&self, is_new: bool, expiry: &str) -> String {
         let dir = self.dir();
         let [members, standbys] = self.lists;
+        // `shared` is the folder's `cluster.env`.
         let url = self.folder.shared.get(BACKUP_URL);
         let mut text = format!("Wrote {dir} for {}.\n", members.join(", "));
         if !standbys.is_empty() {

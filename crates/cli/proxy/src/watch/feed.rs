@@ -37,11 +37,12 @@ const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// The time between two attempts to open a watch (etcd's figure).
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a watch of the cluster may wait for its readers. Then it is closed, and opened again when one of
-/// them reads.
+/// How long a feed with a full buffer waits for a reader to drain it. After that time the watch on the
+/// cluster is closed, and it is reopened once a reader has drained the feed.
 const READER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two requests for progress. etcd ignores them while the watch is behind.
+/// The time between two requests for progress. The request is repeated because etcd ignores it while the
+/// watch is behind.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One watch on the cluster. It is closed when its last reader leaves.
@@ -239,15 +240,15 @@ impl Feed {
         state.readers.len()
     }
 
-    /// The number of events from `next` on, up to `most`.
+    /// The number of buffered events from revision `next` on. The count stops at `most`.
     pub(super) fn waiting(&self, next: i64, most: usize) -> usize {
         let pieces = &self.state.lock().pieces;
         let later = pieces.range(pieces.partition_point(|piece| piece.last() < next)..);
         later.flat_map(|piece| piece.revisions(next)).take(most).count()
     }
 
-    /// Reads the events from revision `next` up to at most `to`. Revisions up to `batched` may be returned
-    /// together, and later ones only one at a time.
+    /// Reads, for the reader with the number `reader`, the events from revision `next` up to at most revision
+    /// `to`. Revisions up to `batched` may be returned together, and later ones only one at a time.
     pub(super) fn take(&self, reader: u64, next: i64, to: i64, batched: i64) -> Taken {
         let mut state = self.state.lock();
         if next <= state.floor {
@@ -296,8 +297,8 @@ impl Feed {
             let (request_sender, request_receiver) = mpsc::unbounded_channel();
             let position = self.state.lock().position;
             // The cluster sends no progress to a watch whose start revision is in the future. So a feed that
-            // is up to date watches from the current revision (0). That may skip events of which this proxy
-            // did not know, which `read` detects.
+            // is up to date sends the start revision 0, which means "from now". If the cluster is further
+            // ahead than this proxy knows, such a watch skips events. `read` detects that case.
             let from_now = position >= upstream.seen.revision();
             let start = if from_now { 0 } else { position + 1 };
             let _ = request_sender.send(RequestUnion::CreateRequest(self.kind.create(start)));
@@ -471,7 +472,8 @@ fn progress(request_sender: &mpsc::UnboundedSender<RequestUnion>) {
 /// The end of a feed whose watch the cluster has canceled.
 fn canceled(response: &WatchResponse) -> End {
     // "Permission denied" means a revocation only after the watch was created. At its creation, older
-    // versions of etcd give that reason for an expired token too, which a new stream replaces.
+    // versions of etcd give that reason for an expired token too. The watch then counts as refused, so that
+    // the client opens a new stream with a new token.
     let is_revoked =
         !response.created && response.cancel_reason.ends_with(api::Error::PermissionDenied.message());
     match response.compact_revision {

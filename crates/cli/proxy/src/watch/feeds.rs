@@ -40,6 +40,7 @@ pub(crate) struct Feeds {
 pub(super) struct Subscription {
     feeds: Arc<Feeds>,
     pub(super) feed: Arc<Feed>,
+    /// The watcher's number among the readers of the feed.
     pub(super) reader: u64,
 }
 
@@ -54,7 +55,7 @@ impl Feeds {
         }
     }
 
-    /// Subscribes a watcher to a feed that has all events from `next` on. Opens one if there is none.
+    /// Subscribes a watcher to a feed that has all events from `next` on. Opens such a feed if there is none.
     pub(super) fn subscribe(
         self: &Arc<Feeds>,
         kind: &Arc<Kind>,
@@ -139,7 +140,8 @@ impl Feeds {
             // Either the responding member is behind, or the cluster was restored from a backup. A
             // linearizable read distinguishes the two.
             if let Ok(response) = read(false).await {
-                // If even this response is older, the proxy's newest known revision is lowered to it.
+                // If even the linearizable response has a revision below `before`, the proxy's newest known
+                // revision is lowered to that revision.
                 self.upstream.seen.correct(&header_of(&response), before);
             }
         }

@@ -8,7 +8,7 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use crate::namespace::Namespace;
 use crate::upstream::CREDENTIALS;
 
-/// The common settings of equal watchers.
+/// The settings that watchers must have in common to share a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Kind {
     pub(super) watch_metadata: WatchMetadata,
@@ -23,7 +23,7 @@ pub(super) struct Kind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WatchMetadata(Vec<(&'static str, Bytes)>);
 
-/// The metadata of clients that require a leader.
+/// The name of the metadata entry with which a client requires a leader.
 const HAS_LEADER: &str = "hasleader";
 
 impl WatchMetadata {
@@ -69,6 +69,7 @@ impl Kind {
         Kind { watch_metadata: watch_metadata.clone(), key, range_end, filters, prev_kv: create.prev_kv }
     }
 
+    /// Whether the watched range can contain no key.
     pub(super) fn is_empty(&self) -> bool {
         KeyRange::from_request(&self.key, &self.range_end).is_empty()
     }
@@ -86,7 +87,8 @@ impl Kind {
         }
     }
 
-    /// A range that needs the same permission as the watch.
+    /// A range request that needs the same permission as the watch. Its response shows whether the client may
+    /// watch these keys.
     pub(super) fn permission_check(&self, serializable: bool) -> RangeRequest {
         RangeRequest {
             key: self.key.clone(),

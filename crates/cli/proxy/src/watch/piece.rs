@@ -6,7 +6,7 @@ use api::mvccpb::Event;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
-/// The field `events` of a `WatchResponse`.
+/// The protobuf field number of `events` in a `WatchResponse`.
 const EVENTS: u32 = 11;
 
 /// For a watcher that accepts fragments, a response is split at this size: etcd's default request limit plus
@@ -25,7 +25,7 @@ pub(super) struct Piece {
     ends: Vec<(i64, usize)>,
 }
 
-/// Some events of a piece.
+/// Consecutive events for one watcher: a slice of one piece, or several such slices joined.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     encoded: Bytes,
@@ -90,7 +90,7 @@ pub(super) fn frame(response: &WatchResponse, events: &[u8]) -> Bytes {
 }
 
 impl Part {
-    /// The first of consecutive parts, joined with as many further ones as fit into a batch.
+    /// The first of consecutive parts, joined with as many further ones as fit into [`BATCH_BYTES`].
     pub(super) fn joined(mut parts: impl Iterator<Item = Part>) -> Option<Part> {
         let mut all = parts.next()?;
         let mut encoded = Vec::new();
@@ -121,8 +121,8 @@ impl Part {
         let most = limit.saturating_sub(response(true).encoded_len());
         let mut frames = Vec::new();
         let mut begin = 0;
-        // `pair` has the start and the end of an event. A fragment is closed before the event that would
-        // exceed the limit, so each has at least one event.
+        // `pair` has the ends of two adjacent events, which are the start and the end of the second one. A
+        // fragment is closed before the event that would exceed the limit, so each has at least one event.
         for pair in self.ends.windows(2) {
             if pair[1] - begin >= most {
                 frames.push(frame(&response(true), &self.encoded[begin..pair[0]]));

@@ -31,7 +31,7 @@ use crate::upstream::MessageStream;
 /// The watch ID in responses that concern the whole stream.
 const NO_WATCHER: i64 = -1;
 
-/// The most watchers of a stream that are being created.
+/// The maximum number of watchers that one stream creates at the same time.
 const MAX_CREATING: usize = 64;
 
 /// Serves the watch stream of a client with these metadata.
@@ -73,8 +73,10 @@ struct Client {
     feeds: Arc<Feeds>,
     /// The client's requests. `None` once it has sent the last one, after which its watchers continue.
     requests: Option<MessageStream>,
+    /// The first queue of new watchers: those whose permission is being checked.
     checking: VecDeque<Checking>,
-    /// Watchers that came before all of `checking`, or the reasons why they are refused.
+    /// The second queue: the watchers that have left `checking`, and wait for their feed. A refused watcher
+    /// is represented by the reason.
     opening: VecDeque<Result<Opening, String>>,
     /// A request other than a creation, which waits until both queues are empty. Further requests wait behind
     /// it.
@@ -85,7 +87,7 @@ struct Client {
     next_id: i64,
     /// The queue in which the feeds put the IDs of watchers that may have new events.
     mailbox: Arc<Mailbox>,
-    /// Watchers that may have new events.
+    /// The watchers to read events for next, including those taken from `mailbox`.
     ready: VecDeque<i64>,
     /// The encoded responses that wait to be sent.
     outgoing: VecDeque<Bytes>,
@@ -126,7 +128,7 @@ struct Watcher {
     floor: i64,
     /// Whether the client has requested periodic progress notifications.
     wants_notices: bool,
-    /// Whether the client accepts fragments.
+    /// Whether the client accepts a long response in several fragments.
     may_split: bool,
     /// The feed's count of progress notifications when this watcher last read it; `None` before its first
     /// read of this feed.
@@ -403,11 +405,13 @@ impl Client {
             None => i64::MAX,
         };
         let feed = &watcher.subscription.feed;
-        // A watcher that has caught up on a feed of its own moves to the common feed for its keys.
+        // If several feeds watch these keys, a watcher that has caught up moves to the feed on which the
+        // watchers gather, so that the other feeds can be closed.
         if feed.has_other_feeds.load(Ordering::Relaxed) && self.feeds.has_better(feed, watcher.next) {
             watcher.resubscribe(&self.feeds, &self.mailbox, id);
         }
-        // As at a member, events are batched only if they predate the watcher, or if the client is behind.
+        // `batched` is the last revision that may share a response with others. As at a member, events are
+        // batched only if they predate the watcher, or if the client is behind.
         let batched = if self.lag.is_behind() { i64::MAX } else { watcher.floor };
         match watcher.subscription.feed.take(watcher.subscription.reader, watcher.next, to, batched) {
             Taken::Events(part) => {
@@ -417,6 +421,8 @@ impl Client {
                 self.outgoing.extend(part.frames(header, id, watcher.may_split));
                 self.ready.push_back(id);
             }
+            // The feed has all events up to revision `position`, and has received `notices` progress
+            // notifications.
             Taken::Nothing { position, notices } => {
                 watcher.next = watcher.next.max(position.min(to).saturating_add(1));
                 // Forward a new progress notification even if its revision is unchanged, since clients
@@ -490,10 +496,11 @@ impl Client {
     }
 }
 
-/// The reason with which a failed permission check refuses its watcher.
+/// Converts the error of a permission check into the reason for refusing the watcher.
 ///
 /// # Errors
-/// The failure ends the stream instead. Clients then open it again.
+/// `status` itself, if it is not about credentials, permissions or arguments. It ends the whole stream, which
+/// clients then open again.
 fn refusal(status: Status) -> Result<String, Status> {
     match status.code() {
         // The reason has the format in which Go prints a status.
@@ -504,6 +511,7 @@ fn refusal(status: Status) -> Result<String, Status> {
     }
 }
 
+/// Waits for a watcher's permission check. Never completes without a watcher.
 async fn checked(checking: Option<&mut Checking>) -> Result<(), Status> {
     match checking {
         Some(checking) => (&mut checking.check).await,
@@ -511,6 +519,8 @@ async fn checked(checking: Option<&mut Checking>) -> Result<(), Status> {
     }
 }
 
+/// Waits until the cluster has confirmed a watcher's feed. Completes at once for a refused watcher, and never
+/// without a watcher.
 async fn opened(opening: Option<&Result<Opening, String>>) -> Result<(), Status> {
     match opening {
         Some(Ok(opening)) => opening.watcher.subscription.feed.confirmed().await,

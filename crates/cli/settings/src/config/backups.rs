@@ -87,8 +87,8 @@ pub(super) fn is_meant_as_key_file(setting: &str) -> bool {
         || strsim::damerau_levenshtein(&name, "backupkeyfile") <= 2
 }
 
-/// Refuses a `--restore-if-empty` that could not work. It does so at every start, and not only once the disks
-/// are lost.
+/// Refuses a `--restore-if-empty` that could not work. The check runs at every start, so that the mistake
+/// shows before the disks are lost and the restore is needed.
 pub(super) fn check_restore(
     member: &server::Config,
     initial_cluster: &str,
@@ -111,8 +111,9 @@ pub(super) fn check_restore(
     }
 }
 
-/// The effective `--backup-log-bytes`. Operators size the disk by the quota, so the default is lowered to the
-/// quota, but not below three WAL segments.
+/// The effective `--backup-log-bytes`, which limits the WAL that is kept until it is backed up. Operators
+/// size the disk by the database's quota, so a default above the quota is lowered to it, but not below three
+/// WAL segments.
 fn log_bytes(given: &Given) -> u64 {
     let bytes = given.unsigned("backup-log-bytes");
     let quota = i64::try_from(given.number("quota-backend-bytes")).unwrap_or(i64::MAX);

@@ -18,7 +18,7 @@ const MAX_ELECTION_MS: u64 = 50_000;
 /// Checks that no flag has PEM text as its value.
 ///
 /// # Errors
-/// A flag for a path holds a certificate or a key itself.
+/// A flag that expects a file's path has the text of a certificate or a key instead.
 pub(super) fn no_pem_values(given: &Given) -> Result<(), Invalid> {
     let holds_key = |value: Value| matches!(value, Value::Text(text) if api::secrets::is_pem(&text));
     match FLAGS.iter().find(|flag| holds_key(given.value(flag))) {
@@ -94,7 +94,8 @@ pub(super) fn timing(given: &Given) -> Result<(), Invalid> {
 /// # Errors
 /// The command line has `--listen-client-urls`, but no `--advertise-client-urls`.
 pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(), Invalid> {
-    // `--join` uses one command line for all machines, so each detects its own address.
+    // With `--join`, all machines share one command line, which cannot name each machine's address. So a
+    // machine that listens at `0.0.0.0` detects the address to advertise by itself.
     let is_detected =
         || join.is_on() && given.urls("listen-client-urls").iter().all(|url| url.host == "0.0.0.0");
     let is_missing = source == Source::CommandLine

@@ -2,8 +2,8 @@
 //! first variable of a file, a carriage return or spaces at the end of a line, and quotes that no shell has
 //! removed.
 //!
-//! A value is left unchanged if a file with exactly that name exists, since an earlier start may have created
-//! the file.
+//! A value is left unchanged if it is the path of an existing file or directory, stray characters included.
+//! An earlier start may have created that path, and the member must still find it.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ pub(super) fn environment(
                 .text("variable-name", plain),
             );
         }
-        // A blank can be part of a password.
+        // A password may begin or end with a space.
         let trims_blanks = !plain.contains("PASSWORD");
         let value =
             cleaned(value, trims_blanks, system, |warning| notes.push(warning.text("variable-name", plain)));

@@ -16,7 +16,7 @@ pub enum ClusterError {
     /// A peer URL is invalid.
     #[error(transparent)]
     Url(#[from] UrlError),
-    /// A peer URL is invalid, in the wording of a server that starts.
+    /// Like `Url`, with the prefix that etcd's server adds to the message at its start.
     #[error("error setting up initial cluster: {0}")]
     Setup(UrlError),
     /// The cluster has no member with this name.
@@ -31,7 +31,8 @@ pub enum ClusterError {
     /// An error whose likely cause is that the member has no name.
     #[error("{0}; --name is empty")]
     EmptyName(Box<ClusterError>),
-    /// An error whose likely cause is that the member's name, the second field, has a separator of the list.
+    /// An error whose likely cause is that the member's name contains `,` or `=`, the separators of
+    /// `--initial-cluster`. The second field is that name.
     #[error("{0}; --name must not contain , or = (it is {1:?})")]
     SeparatorInName(Box<ClusterError>, String),
 }
@@ -50,7 +51,8 @@ impl Config {
             _ => error,
         };
         let members = parse(initial_cluster).map_err(ClusterError::Setup).map_err(with_cause)?;
-        // A member that joins was added to the cluster before, possibly with other URLs.
+        // The advertised URLs are compared only for a new cluster. A member that joins an existing cluster
+        // was added to it before, possibly with other URLs.
         let is_new = self.member.cluster_state == ClusterState::New;
         check(&members, name, is_new.then_some(&self.advertise_peer_urls)).map_err(with_cause)?;
         Ok(members)
@@ -79,7 +81,7 @@ fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<()
     check_unique(members, "initial")
 }
 
-/// Checks that no two members have the same URL.
+/// Checks that no URL occurs twice in `members`.
 ///
 /// # Errors
 /// etcd's message, in which `kind` names the cluster.
@@ -92,7 +94,8 @@ pub fn check_unique(members: &Members, kind: &'static str) -> Result<(), Cluster
     }
 }
 
-/// Checks that a member advertises the addresses that `--initial-cluster` has for it. Spellings may differ.
+/// Checks that a member advertises the addresses that `--initial-cluster` has for it. Two URLs also match if
+/// their hosts resolve to the same address.
 fn check_advertised(name: &str, advertised: &[Url], urls: &[Url]) -> Result<(), String> {
     if advertised.len() == urls.len() && (advertised == urls || resolved(advertised) == resolved(urls)) {
         return Ok(());
@@ -126,8 +129,8 @@ fn check_advertised(name: &str, advertised: &[Url], urls: &[Url]) -> Result<(), 
 /// 127.0.0.1. A name that does not resolve is kept as it is.
 fn resolved(urls: &[Url]) -> Vec<String> {
     let resolve = |url: &Url| {
-        let named = url.host != "localhost" && matches!(url.scheme, Scheme::Http | Scheme::Https);
-        let found = named.then(|| dns::addresses(&url.host, url.port).ok()).flatten();
+        let is_resolvable = url.host != "localhost" && matches!(url.scheme, Scheme::Http | Scheme::Https);
+        let found = is_resolvable.then(|| dns::addresses(&url.host, url.port).ok()).flatten();
         match found.unwrap_or_default().first() {
             Some(address) => format!("{:?} {address}", url.scheme),
             None => url.to_string(),

@@ -5,8 +5,10 @@
 //! files on disk decide: the place that has a member is used, and two such places are an error. A start uses
 //! an empty directory only if no place has a member.
 //!
-//! A first start *marks* a member that it creates in the place that its settings name. A marked member is
-//! found only by this release's reading of the settings, and never by etcd's reading of other settings.
+//! A first start *marks* a member that it creates in the place that its settings name. A *reading* is one way
+//! to interpret the settings as paths. A later start uses a marked member only if this release's reading
+//! leads to it. If only etcd's reading leads there, the start ignores that member, which was created for
+//! other settings.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -79,7 +81,8 @@ impl Directories {
         DataDir::new(&self.data, self.wal.as_deref())
     }
 
-    /// The advice for a member that is here, although its settings name another place.
+    /// The advice for a member whose files are in these directories, although its settings name another
+    /// place.
     fn advice(&self) -> String {
         format!(
             "This member has its data in {} and its WAL in {}, because etcd or an earlier start interpreted \
@@ -127,8 +130,9 @@ pub(super) struct Places {
 /// Chooses among all meanings of the settings.
 ///
 /// `written` has this release's readings of the settings, the preferred one first. `uncleaned` is etcd's
-/// reading, which keeps quotes and spaces. `image` is set in a container, and is true if Bitnami's image
-/// would ignore the data directory.
+/// reading, which keeps quotes and spaces. `image` is `Some` in Cairn's container image, which can replace
+/// several images of etcd, among them Bitnami's. Its value is true if Bitnami's image would use its own fixed
+/// directory instead of the configured data directory.
 pub(super) fn resolve(
     written: &[Directories],
     uncleaned: Option<Directories>,
@@ -137,7 +141,8 @@ pub(super) fn resolve(
     system: &System,
 ) -> Result<Places, String> {
     let mounts = image.map(|with_bitnami| (Mounts::read(system.read), with_bitnami));
-    // In a container, a relative path may lie below the working directory of any of the replaced images.
+    // In a container, a relative path may lie below the working directory of any of those images. `locate`
+    // chooses among these places.
     let locate = |dirs: Directories| match &mounts {
         Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system),
         None => Ok(dirs),
@@ -153,7 +158,8 @@ pub(super) fn resolve(
         for dirs in [lossy, literal.clone()].into_iter().filter(|dirs| !spellings.contains(dirs)) {
             misread.push((locate(dirs)?, Misreading::Path));
         }
-        // Only the first spelling of this release's own readings may lead to a marked member.
+        // A place with a marked member counts only if it is this release's meaning (`spellings[0]`) of an
+        // item of `written`.
         for (dirs, is_own) in spellings.into_iter().zip([at < written.len(), false]) {
             let dirs = locate(dirs)?;
             if !meanings.contains(&dirs) && (is_own || !system.contents(&dirs).is_marked) {
@@ -173,10 +179,10 @@ pub(super) fn resolve(
     Ok(Places { advice: (found > Some(0)).then(|| chosen.advice()), chosen, misread })
 }
 
-/// The position of the first place that has the member, preferably with its WAL.
+/// The index in `places` of the first place that has the member. A place that also has the WAL is preferred.
 ///
 /// # Errors
-/// The places have two members, or two WALs for one.
+/// The places have two different members, or two different WALs for one member.
 pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Option<usize>, String> {
     let mut found = Vec::from_iter(occupied(places, system).into_iter().map(|at| (at, places[at].files())));
     found.sort_by_key(|(_, dir)| !dir.has_wal());

@@ -23,14 +23,15 @@ impl Discovery {
     /// # Errors
     /// etcd's message if several ways to find the members are given, or one of them incompletely.
     pub(crate) fn new(given: &Given, source: Source) -> Result<Discovery, Invalid> {
-        // etcd ignores this key in a file, and its old sample files have it.
+        // `discovery-fallback: proxy` is accepted in a configuration file, because etcd ignores the key
+        // there, and its old sample files have it.
         if source == Source::CommandLine && given.text("discovery-fallback") == "proxy" {
             return Err(Invalid::new(
                 ["discovery-fallback"],
                 "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
             ));
         }
-        // The default of `--initial-cluster` in a file counts as not given.
+        // If a configuration file sets `initial-cluster` to its default value, the flag counts as not given.
         let names_members = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
         let names_members = names_members
             && (source == Source::CommandLine || given.text("initial-cluster") != default_cluster());
@@ -65,8 +66,9 @@ impl Discovery {
         Ok(Discovery { srv, srv_name: given.text("discovery-srv-name"), service })
     }
 
-    /// True if `--initial-cluster` keeps its default. As in etcd, `--discovery-srv-name` without
-    /// `--discovery-srv` clears it on the command line.
+    /// Whether the default of `--initial-cluster` stays in force. SRV records and a discovery service clear
+    /// that default. As in etcd, so does `--discovery-srv-name` alone, on a command line without
+    /// `--initial-cluster`.
     pub(crate) fn keeps_default_cluster(&self, given: &Given, source: Source) -> bool {
         let is_cluster_unset = source == Source::CommandLine && !given.has("initial-cluster");
         let suffix_alone = is_cluster_unset && !self.srv_name.is_empty();
@@ -84,7 +86,8 @@ fn service(given: &Given) -> Result<Settings, Invalid> {
     let (user, password) = user(given.text("discovery-user"), given.text("discovery-password"));
     let max_request_bytes = bytes("discovery-max-request-bytes", default.max_request_bytes);
     let max_recv_bytes = bytes("discovery-max-recv-bytes", default.max_recv_bytes);
-    // This check uses the values as they were given, where 0 means no limit.
+    // The two limits are compared as they were given, without their defaults. A receive limit of 0 skips the
+    // comparison.
     let [send, recv] =
         ["discovery-max-request-bytes", "discovery-max-recv-bytes"].map(|name| given.number(name));
     if recv > 0 && send > recv {

@@ -55,7 +55,8 @@ pub(super) fn effective_values(
     for name in ZERO_IS_DEFAULT {
         effective.zero_is_default(name);
     }
-    // A replica gets these defaults too, since machines join it once it has been promoted.
+    // With --join, `--auto-promote` and `--auto-replace` are on by default. The same holds for a replica,
+    // since machines join it once it has been promoted.
     let is_replica = !given.words("replica-of").is_empty();
     for name in ["auto-promote", "auto-replace"] {
         if (join.is_on() || is_replica) && !given.has(name) {
@@ -69,11 +70,12 @@ pub(super) fn effective_values(
     }
     let listened = given.urls("listen-peer-urls");
     // A replica that listens only at specific addresses and ports advertises those by default.
-    let is_named =
+    let has_specific_address =
         |url: &Url| url.is_fixed() && url.socket_addr().is_some_and(|address| !address.ip().is_unspecified());
-    if is_replica && !given.has("initial-advertise-peer-urls") && listened.iter().all(is_named) {
+    if is_replica && !given.has("initial-advertise-peer-urls") && listened.iter().all(has_specific_address) {
         effective.put("initial-advertise-peer-urls", Value::Urls(listened));
     }
+    // Discovery finds the members, so it clears the default of `--initial-cluster`.
     if given.text("initial-cluster") == default_cluster() && !discovery.keeps_default_cluster(given, source) {
         effective.put("initial-cluster", Value::Text(String::new()));
     }
@@ -194,7 +196,8 @@ fn addresses(
         for (flag, listener) in [("initial-advertise-peer-urls", peer), ("advertise-client-urls", client)] {
             let Some((port, scheme)) = listener else { continue };
             let url = Url::http(host, port);
-            // etcd always uses http here.
+            // etcd advertises a detected address with http, whatever the listener's scheme. Cairn does the
+            // same, except with --join.
             let is_secure = join.is_on() && scheme == Scheme::Https;
             let text = if is_secure { url.as_str().replacen("http", "https", 1) } else { url.to_string() };
             effective.put(flag, Value::Urls(Url::parse_list(&text).map_err(Invalid::of(flag))?));

@@ -8,7 +8,7 @@ use server::Feature;
 use crate::flags::number;
 
 /// The gates with their stages of maturity, such as alpha or beta, and their defaults. The defaults are those
-/// of etcd 3.7.5, except for `CompactHashCheck`, which costs next to nothing here.
+/// of etcd 3.7.5, except that `CompactHashCheck` is on, because that check costs next to nothing in Cairn.
 const GATES: [(&str, &str, bool); 15] = [
     ("AllAlpha", ALPHA, false),
     ("AllBeta", BETA, false),
@@ -16,6 +16,7 @@ const GATES: [(&str, &str, bool); 15] = [
     // Cairn never waits for the log to renew a lease.
     ("FastLeaseKeepAlive", BETA, true),
     ("InitialCorruptCheck", ALPHA, false),
+    // The leadership moves to the member that reaches a quorum fastest.
     ("LeaderPlacement", OWN, true),
     // Cairn always checkpoints the remaining times of leases, and always persists them.
     ("LeaseCheckpoint", ALPHA, false),
@@ -24,23 +25,26 @@ const GATES: [(&str, &str, bool); 15] = [
     ("NonBlockingDefrag", LATER, false),
     // Cairn never rejects the revocation of an expired lease because of too many requests.
     ("PriorityRequest", ALPHA, false),
+    // Followers count themselves towards the quorum of a read or a commit.
     ("QuorumShortcuts", OWN, true),
-    // Accepted with a warning: the system chooses the address.
+    // Accepted with a warning: the operating system chooses the local address of connections to peers.
     ("SetMemberLocalAddr", ALPHA, false),
     ("StopGRPCServiceOnDefrag", ALPHA, false),
     // This gate concerns etcd's read buffer, which Cairn does not have.
     ("TxnModeWriteWithSharedBuffer", BETA, true),
+    // A watch's progress request causes extra progress notifications for a short time.
     ("WatchProgressBursts", OWN, true),
 ];
 
 const ALPHA: &str = "ALPHA";
 const BETA: &str = "BETA";
-/// The stage of a gate that etcd has added after 3.7.
+/// The stage of a gate that etcd has added after 3.7. `AllAlpha` affects such a gate, but the metrics omit
+/// it.
 const LATER: &str = "";
 /// The stage of Cairn's own gates. `AllAlpha` and `AllBeta` do not affect them.
 const OWN: &str = "CAIRN";
 
-/// Parses a list of gates. The last value of a gate counts.
+/// Parses a list such as `A=true,B=false`. If a gate is listed more than once, its last value counts.
 ///
 /// # Errors
 /// etcd's message for a malformed list or an unknown gate.
@@ -96,8 +100,8 @@ pub(crate) fn list(text: &str) -> Vec<Feature> {
     GATES.iter().filter(|row| [ALPHA, BETA].contains(&row.1)).map(feature).collect()
 }
 
-/// Whether a gate is on: by its own value in `switched`, or else by that of its stage, or else by its
-/// default.
+/// Whether a gate is on. `switched` is the parsed list. The gate's own value in it takes precedence, then the
+/// value of `AllAlpha` or `AllBeta` for the gate's stage, and then the gate's default.
 fn state(switched: &[(&str, bool)], (name, stage, default): (&str, &str, bool)) -> bool {
     let switch = |name: &str| switched.iter().find(|(other, _)| *other == name).map(|(_, on)| *on);
     let of_stage = match stage {

@@ -21,7 +21,8 @@ use crate::note::{Level, Note};
 
 /// The variable that shows that the process runs in Cairn's image. The Containerfile sets it.
 const MARKER: &str = "CAIRN_IMAGE";
-/// Bitnami's script passes this file to etcd, after it has added the variables `ETCD_CFG_*`.
+/// The configuration file of Bitnami's image. Its script writes the variables `ETCD_CFG_*` into this file,
+/// and passes the file to etcd.
 const BITNAMI_FILE: &str = "/opt/bitnami/etcd/conf/etcd.yaml";
 const PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
@@ -44,20 +45,24 @@ impl<'a> Container<'a> {
         Some(Self { env, runs_etcd, system }).filter(|container| container.variable(MARKER).is_some())
     }
 
-    /// True for the variables of the password, which have no corresponding flag.
+    /// Whether `variable` is one of the two password variables, which this module reads itself because they
+    /// have no corresponding flag.
     pub(super) fn reads(variable: &str) -> bool {
         [PASSWORD, PASSWORD_FILE].contains(&variable)
     }
 
-    /// True if a password is given, and has no effect with this command.
+    /// True if a password is given, but has no effect because the container's command is `etcd`.
     pub(super) fn ignores_password(&self) -> bool {
         self.runs_etcd && self.env.iter().any(|(name, _)| Self::reads(name))
     }
 
-    /// Adds what the replaced image would have supplied, and returns the password that it would have set.
+    /// Adds to `given` the settings that the replaced image would have supplied, and returns the root
+    /// password that it would have set. `source` is where the settings come from, and `found` is what
+    /// `data_dir` contains.
     ///
     /// # Errors
-    /// The member could have other data or less protection than under that image.
+    /// With these settings, the member could start with other data or less protection than under the replaced
+    /// image.
     pub(super) fn complete(
         &self,
         given: &mut Given,
@@ -65,11 +70,11 @@ impl<'a> Container<'a> {
         (data_dir, found): (&Path, Contents),
         notes: &mut Vec<Note>,
     ) -> Result<Option<RootPassword>, String> {
-        let has_keys =
+        let has_cfg_variables =
             self.env.iter().any(|(name, value)| name.starts_with("ETCD_CFG_") && !value.is_empty());
         if source != Source::File
             && !self.runs_etcd
-            && (has_keys || (self.system.exists)(Path::new(BITNAMI_FILE)))
+            && (has_cfg_variables || (self.system.exists)(Path::new(BITNAMI_FILE)))
         {
             return Err(format!(
                 "Cairn does not read {BITNAMI_FILE} or the ETCD_CFG_* variables of Bitnami's image; put all \
@@ -134,7 +139,7 @@ impl<'a> Container<'a> {
         !is_named || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some())
     }
 
-    /// The warning for a member that has its data or its WAL on no volume.
+    /// A warning if the member's data directory or WAL directory is not on a mounted volume.
     pub(super) fn volume_warning(&self, member: &server::Config) -> Option<String> {
         let mounts = Mounts::read(self.system.read);
         let mut dirs = std::iter::once(&member.data_dir).chain(&member.wal_dir);
@@ -158,9 +163,10 @@ impl<'a> Container<'a> {
             None => self.env.iter().find(|(name, _)| name == PASSWORD).map(|(_, value)| value.clone()),
         };
         let line = password.as_deref().map(|text| text.trim_end_matches(['\r', '\n']));
-        // An empty password counts as none only if `ALLOW_NONE_AUTHENTICATION` permits that.
-        let wanted = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
-        wanted
+        // With `ALLOW_NONE_AUTHENTICATION`, an empty password counts as no password. Otherwise
+        // `RootPassword::new` checks it like any other.
+        let password_to_set = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
+        password_to_set
             .map(|text| RootPassword::new(text, setup))
             .transpose()
             .map_err(|why| format!("{PASSWORD}: {why}"))

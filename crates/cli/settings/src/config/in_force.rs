@@ -10,8 +10,9 @@ use super::effective::DEFAULT_QUOTA;
 use super::{gates, url};
 use crate::flags::{FILE_ONLY, FLAGS, Flag, Given, Status, Value};
 
-/// The flags that normally differ between the members and replicas of a healthy cluster, apart from URLs:
-/// names, paths, roles, and what only a first start reads. They are not compared.
+/// The flags that normally differ from one member or replica of a healthy cluster to the next, and so are not
+/// compared: names, paths, roles, and what only a first start reads. [`comparison`] also skips the URL and
+/// discovery flags.
 const PER_PROCESS: [&str; 14] = [
     "name",
     "data-dir",
@@ -29,11 +30,11 @@ const PER_PROCESS: [&str; 14] = [
     "initial-cluster-token",
 ];
 
-/// The options of `--auth-token` that name no key.
+/// The options of `--auth-token` that may be shown, because they do not refer to a signing key.
 const PUBLIC_TOKEN_OPTIONS: [&str; 2] = ["sign-method=", "ttl="];
 
-/// Every flag that has an effect, by name. `effective` is the result of
-/// [`super::effective::effective_values`].
+/// Lists every flag that has an effect, sorted by name. `effective` has the flags with their effective
+/// values, from [`super::effective::effective_values`].
 pub(super) fn of(effective: &Given, auto_compaction: AutoCompaction) -> FlagValues {
     let has_effect =
         |flag: &&Flag| matches!(flag.status, Status::Active) && !["help", "version"].contains(&flag.name);
@@ -98,7 +99,7 @@ fn shown(flag: &Flag, value: Value) -> String {
     if is_hidden && !is_default { HIDDEN.to_owned() } else { text }
 }
 
-/// The type of `--auth-token`, with the options that clients notice.
+/// The token type in `--auth-token`, followed by its [`PUBLIC_TOKEN_OPTIONS`] in sorted order.
 fn token_type(text: &str) -> String {
     let mut parts = text.split(',');
     let kind = parts.next().filter(|kind| ["", "simple", "jwt"].contains(kind)).unwrap_or(HIDDEN);

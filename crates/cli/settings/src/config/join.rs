@@ -46,7 +46,8 @@ impl Join {
                 )),
             };
         }
-        // The default of `--initial-cluster` in a file counts as not given, since sample files contain it.
+        // If a configuration file sets `initial-cluster` to its default value, the setting counts as not
+        // given, since sample files contain that value.
         let is_default = source == Source::File && given.text("initial-cluster") == default_cluster();
         let others = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
         let is_set = |name: &&str| given.has(name) && !(is_default && *name == "initial-cluster");
@@ -94,9 +95,9 @@ impl Join {
         }
     }
 
-    /// The addresses whose port is uncertain: they were written without one, and this machine does not use
-    /// the default port. The operator may have meant this machine's port, and the default port may belong to
-    /// another cluster on the same hosts.
+    /// The addresses whose port is uncertain: they were written without one, and the default port is missing
+    /// from this machine's `listened` or `advertised` peer URLs. The operator may have meant this machine's
+    /// port, and the default port may belong to another cluster on the same hosts.
     pub fn guessed(&self, listened: &[Url], advertised: &[Url]) -> &[Url] {
         let has_default = |urls: &[Url]| urls.iter().any(|url| url.port == PEER_PORT);
         if has_default(listened) && has_default(advertised) { &[] } else { &self.without_port }
@@ -108,7 +109,7 @@ impl Join {
     }
 }
 
-/// The scheme of peer URLs without one.
+/// The scheme for peer addresses that were written without a scheme.
 pub(super) fn scheme(given: &Given) -> &'static str {
     let is_secure = given.bool("peer-auto-tls") || !given.text("peer-cert-file").is_empty();
     if is_secure { "https" } else { "http" }

@@ -28,8 +28,8 @@ pub struct System<'a> {
     pub exists: &'a dyn Fn(&Path) -> bool,
     /// Lists a data directory.
     pub listing: &'a dyn Fn(&DataDir) -> Result<Listing, datadir::Error>,
-    /// The address of this machine as others see it, if it has one. The hosts are those of the cluster's
-    /// members.
+    /// The address of this machine as other machines see it, if it has one. The argument lists the hosts of
+    /// the cluster's members.
     pub default_host: &'a dyn Fn(&[&str]) -> Option<IpAddr>,
     /// True if this host name or address is one of this machine.
     pub is_own_host: &'a dyn Fn(&str) -> bool,
@@ -56,9 +56,9 @@ impl System<'_> {
         ..System::EMPTY
     };
 
-    /// What a place contains. If its `member` directory cannot be read, it counts as a member that is being
-    /// replaced. A start therefore chooses that place unless another one has a member, and then reports the
-    /// error.
+    /// What a place contains. If its `member` directory exists but cannot be read, the place counts as having
+    /// a member that is being replaced, so it is not vacant. Unless another place has a member, a start
+    /// therefore chooses the unreadable place, and reports the read error.
     pub(super) fn contents(&self, place: &Directories) -> Contents {
         let dir = place.files();
         let unreadable =
@@ -108,7 +108,8 @@ pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
 }
 
 fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
-    // The command line for the log. Its warnings are dropped here, since `Reading` produces them again.
+    // The cleaned command line, for the log. The warnings from cleaning are dropped here, since
+    // `Reading::checked`, which parses all settings, produces them again.
     let args = &cleaned::arguments(&line.words, system, &mut Vec::new());
     let mut notes = Vec::new();
     let configured = Reading::checked(line, env, system, &mut notes).and_then(|mut reading| {
@@ -153,8 +154,8 @@ fn configure(
     let Reading { given, source, env, container, directories, advice, .. } = reading;
     let found = system.contents(directories);
     paths::resolve(given, home(env), system, notes)?;
-    // In a container, add the settings that the replaced image would have supplied, and get its root
-    // password.
+    // If Cairn runs in place of a container image of etcd, add the settings that this image would have
+    // supplied, and get the root password that it would have set.
     let image_password =
         container.as_ref().map(|image| image.complete(given, *source, (&directories.data, found), notes));
     let root_password = image_password.transpose().map_err(|message| Invalid::new([], message))?.flatten();
@@ -197,7 +198,8 @@ fn required_password(env: &[(String, String)]) -> Result<Option<RootPassword>, I
     password.transpose().map_err(|why| Invalid::new([], format!("{VARIABLE}: {why}")))
 }
 
-/// Returns a log message for each flag that has no effect, with the reason.
+/// Returns a log message for each flag that has no effect, with the reason, and a warning for each list of
+/// allowed names that is given but empty.
 fn without_effect(given: &Given) -> Vec<Note> {
     let mut notes = Vec::new();
     for flag in given.changed() {

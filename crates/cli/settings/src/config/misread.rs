@@ -13,12 +13,13 @@ use super::load::System;
 /// How Cairn 0.5.0 and earlier arrived at other directories.
 #[derive(Clone, Debug)]
 pub(super) enum Misreading {
-    /// Those releases followed a symbolic link before `..`, and replaced bytes that are not UTF-8.
+    /// In a path such as `link/../data`, those releases followed the symbolic link before they applied `..`.
+    /// They also replaced a path's bytes that are not UTF-8.
     Path,
     /// Those releases mistook a first argument that ends in `/etcd` or `/cairn` for the name of the program,
     /// and dropped it.
     FirstArgument {
-        /// The argument without its value.
+        /// The dropped argument has the form `--flag=value`, and this is the part without the value.
         name: String,
         /// Whether the misreading made a container's command look like `etcd`, so that `ETCD_ROOT_PASSWORD`
         /// had no effect.
@@ -30,7 +31,8 @@ pub(super) enum Misreading {
 /// `None` if they are invalid.
 ///
 /// # Errors
-/// One of the `misread` places has the member, or a second one. The message has the flags that open it.
+/// A `misread` place has the only member, or has a second member besides the one in `named`. The message has
+/// the flags that open the misread place.
 pub(super) fn check(
     named: Option<&Directories>,
     mut misread: Vec<(Directories, Misreading)>,
@@ -47,7 +49,8 @@ pub(super) fn check(
     for (place, how) in &misread {
         let places = Vec::from_iter(named.into_iter().chain([place]).cloned());
         let fact = match find_member(&places, system) {
-            Err(both) => both,
+            // The two places have different members, or two WALs for one member.
+            Err(conflict) => conflict,
             // The member is in the misread place, which is the last one in the list.
             Ok(Some(at)) if at == places.len() - 1 => format!(
                 "these settings do not open the member that has its data in {} and its WAL in {}",
@@ -88,7 +91,8 @@ impl Misreading {
     }
 }
 
-/// The flags for a place, in a form that every release reads alike: with spaces, and with real paths.
+/// The flags for a place, in a form that every release reads alike: with a space instead of `=` before each
+/// value, and with links and `..` resolved.
 fn flags(place: &Directories) -> String {
     let Directories { data, wal } = place.map(real_path);
     let wal = wal.map(|wal| format!(" --wal-dir {}", tty::shell::path(&wal)));

@@ -1,5 +1,5 @@
-//! Finds flags that have no effect because another flag that they depend on is not set. The start logs each
-//! with the reason.
+//! Finds flags that have no effect because of the value of another flag. A starting member logs each such
+//! flag with the reason.
 
 use super::gates;
 use crate::flags::Given;

@@ -1,8 +1,8 @@
 //! Corrects path settings that would create files with surprising names: `~/etcd.log`, which no shell has
 //! expanded, and `access-log: true`, which would create a file named `true`.
 //!
-//! If such a file already exists, an earlier start has created it, and it stays in use. The data and WAL
-//! directories are handled in `directories.rs`.
+//! If a file with such a literal name already exists, an earlier start has created it, so the setting is left
+//! unchanged. The data and WAL directories are handled in `directories.rs`.
 
 use std::path::{Path, PathBuf};
 

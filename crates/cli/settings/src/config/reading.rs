@@ -34,6 +34,7 @@ pub(super) struct Reading<'a> {
     pub file: String,
     /// The cleaned environment.
     pub env: Vec<(String, String)>,
+    /// Set if the member runs in the container image, which can be a replacement for Bitnami's etcd image.
     pub container: Option<Container<'a>>,
     pub directories: Directories,
     /// The warning to log if `directories` are not the ones that the settings name.
@@ -62,7 +63,8 @@ impl From<String> for Refusal {
 }
 
 impl<'a> Reading<'a> {
-    /// Reads a line, and refuses it if an earlier release has misread it and left a member elsewhere.
+    /// Reads a command line and the environment. Refuses them if an earlier release interpreted them
+    /// differently, and has left a member in another place.
     pub(super) fn checked(
         line: &Line,
         env: &'a [(String, String)],
@@ -72,8 +74,8 @@ impl<'a> Reading<'a> {
         let reading = Self::of(line, env, system, notes);
         let (named, mut places) = match &reading {
             Ok(reading) => (Some(&reading.directories), reading.misread.clone()),
-            // A first argument that early releases dropped can cause these errors. The check still runs,
-            // since the obvious remedy could start an empty member.
+            // These errors can come from a first argument that early releases dropped. `misread::check` still
+            // runs, because an operator who only corrected the error could start an empty member.
             Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => (None, Vec::new()),
             Err(Refusal::Stop(_) | Refusal::Flags(_)) => return reading,
         };
@@ -85,7 +87,8 @@ impl<'a> Reading<'a> {
                 has_hidden_password: earlier.container.as_ref().is_some_and(Container::ignores_password),
             };
             let all = earlier.misread.into_iter().map(|(place, _)| place);
-            // Cairn would have converted a directory of etcd, so it has not run there.
+            // Places that still hold etcd's data are skipped. An earlier release would have converted that
+            // data, so no such release has run there.
             let all = [earlier.directories]
                 .into_iter()
                 .chain(all)
@@ -119,10 +122,13 @@ impl<'a> Reading<'a> {
                 (other != current).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
             Some(Directories::given(&sources?.ok()?.0))
         };
-        // Two other readings can lead to other directories. An earlier start may have cleaned a value that is
-        // now kept because a file with that name exists. And etcd cleans nothing.
+        // Two other readings can lead to other directories. First, a value is left uncleaned if a file with
+        // that exact name exists, and the file may not have existed at an earlier start. `System::EMPTY`,
+        // which has no files, reproduces that start. Second, etcd cleans nothing.
         all.extend(read(clean(&System::EMPTY, &mut Vec::new())));
         let uncleaned = read((line.words.clone(), env));
+        // In a container: whether Bitnami's image would use its own data directory instead of the one in the
+        // settings.
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
         let Places { chosen: directories, advice, misread } =
             directories::resolve(&all, uncleaned, home(&current.1), image, system)?;
@@ -204,8 +210,8 @@ fn stray_message(stray: &str) -> String {
     }
 }
 
-/// Adds the [`PROTECTIONS`] that a configuration file lacks, and warns of the other flags and variables
-/// beside it.
+/// Takes the [`PROTECTIONS`] that the configuration file lacks from the command line or the environment.
+/// Warns that all other flags and variables are ignored.
 fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], notes: &mut Vec<Note>) -> Given {
     let value_of = |variable: &str| env.iter().find(|(name, value)| name == variable && !value.is_empty());
     let mut used = vec!["config-file"];

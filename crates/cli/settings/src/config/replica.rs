@@ -7,8 +7,9 @@ use super::url::{self, Url};
 use crate::flags::Given;
 use crate::invalid::Invalid;
 
-/// A shorter `--replica-max-lag` would expire between two checks on any real network.
-const SHORTEST_LAG: Duration = Duration::from_millis(100);
+/// The smallest allowed `--replica-max-lag`. On any real network, a replica would exceed a smaller limit
+/// between two checks of its lag.
+const SMALLEST_MAX_LAG: Duration = Duration::from_millis(100);
 
 /// The peer URLs of the sources; empty without `--replica-of`.
 ///
@@ -16,7 +17,7 @@ const SHORTEST_LAG: Duration = Duration::from_millis(100);
 /// An address is invalid, the only source is this replica itself, or another flag conflicts with
 /// `--replica-of`.
 pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
-    if given.duration("replica-max-lag")? < SHORTEST_LAG {
+    if given.duration("replica-max-lag")? < SMALLEST_MAX_LAG {
         return Err(Invalid::new(["replica-max-lag"], "--replica-max-lag must be at least 100ms"));
     }
     let words = given.words("replica-of");
@@ -27,11 +28,12 @@ pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
             urls.map_err(|message| Invalid::new(["replica-of"], format!("--replica-of: {message}")))?,
         );
     }
-    // The replica's own URLs are dropped, so that several replicas can share one list. The default advertised
-    // URL counts as its own only if it listens there.
+    // The replica's own URLs are dropped, so that several replicas can share one list. If
+    // `--initial-advertise-peer-urls` is not given, its default value counts as the replica's own URL only if
+    // the replica listens there.
     let own = [given.urls("initial-advertise-peer-urls"), given.urls("listen-peer-urls")];
-    let is_default = |url: &Url| !given.has("initial-advertise-peer-urls") && !own[1].contains(url);
-    sources.retain(|url| !own.iter().any(|own| own.contains(url)) || is_default(url));
+    let is_unused_default = |url: &Url| !given.has("initial-advertise-peer-urls") && !own[1].contains(url);
+    sources.retain(|url| !own.iter().any(|own| own.contains(url)) || is_unused_default(url));
     if sources.is_empty() && !words.is_empty() {
         return Err(Invalid::new(
             ["replica-of"],

@@ -76,7 +76,7 @@ pub fn review(secret: &Secret, notes: &mut Vec<Note>) {
     }
 }
 
-/// The warnings for a peer port that accepts connections from others than the members.
+/// The warnings for a peer port at which a non-member could connect as a member.
 pub fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);

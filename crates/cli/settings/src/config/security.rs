@@ -53,35 +53,35 @@ impl Security {
         }
         let default = Versions::default();
         let versions = Versions { min: min.unwrap_or(default.min), max: max.unwrap_or(default.max) };
-        let both = Settings { ciphers, versions, ..Settings::default() };
+        let common = Settings { ciphers, versions, ..Settings::default() };
         let client = Settings {
             crl_file: file(given, "client-crl-file"),
             allowed_cns: list(given, "client-cert-allowed-cn"),
             allowed_hostnames: list(given, "client-cert-allowed-hostname"),
-            ..family(given, "", &both)
+            ..read_prefixed_flags(given, "", &common)
         };
         let peer = Settings {
             crl_file: file(given, "peer-crl-file"),
             allowed_cns: list(given, "peer-cert-allowed-cn"),
             allowed_hostnames: list(given, "peer-cert-allowed-hostname"),
             check_addresses: !given.bool("peer-skip-client-san-verification"),
-            ..family(given, "peer-", &both)
+            ..read_prefixed_flags(given, "peer-", &common)
         };
         // In a configuration file, a validity of 0 means the default of one year.
-        let least = if source == Source::File { 1 } else { 0 };
+        let min_validity = if source == Source::File { 1 } else { 0 };
         Ok(Security {
             client,
             peer,
             auto_client: given.bool("auto-tls"),
             auto_peer: given.bool("peer-auto-tls"),
             check_metrics_addresses: !given.bool("client-skip-client-san-verification"),
-            validity: given.unsigned("self-signed-cert-validity").max(least),
+            validity: given.unsigned("self-signed-cert-validity").max(min_validity),
         })
     }
 }
 
 /// Reads the flags that exist both for clients and for peers. `prefix` is empty or `peer-`.
-fn family(given: &Given, prefix: &str, both: &Settings) -> Settings {
+fn read_prefixed_flags(given: &Given, prefix: &str, common: &Settings) -> Settings {
     let file = |name: &str| file(given, &format!("{prefix}{name}"));
     Settings {
         cert_file: file("cert-file"),
@@ -90,7 +90,7 @@ fn family(given: &Given, prefix: &str, both: &Settings) -> Settings {
         client_key_file: file("client-key-file"),
         trusted_ca_file: file("trusted-ca-file"),
         client_cert_auth: given.bool(&format!("{prefix}client-cert-auth")),
-        ..both.clone()
+        ..common.clone()
     }
 }
 

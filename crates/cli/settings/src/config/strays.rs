@@ -2,13 +2,14 @@
 //! coincidence.
 //!
 //! etcd ignores those names, so start scripts use variables such as `ETCD_CLUSTER_SIZE` for their own
-//! purposes. If such a setting could have no effect in Cairn, it is dropped with a warning instead of
+//! purposes. If such a setting cannot have any effect in Cairn, it is dropped with a warning instead of
 //! preventing the start. On the command line it is still an error, as it is in etcd.
 
 use crate::flags::{self, FLAGS, Given, Value};
 use crate::note::{Ignored, Level, Note};
 
-/// The environment without the variables that can have no effect. Their values are not parsed.
+/// The environment without the variables that cannot have any effect. They are dropped before their values
+/// are parsed, so an invalid value causes no error.
 pub(super) fn without_variables(
     env: &[(String, String)],
     given: &Given,
@@ -31,7 +32,7 @@ pub(super) fn without_variables(
     kept
 }
 
-/// Removes the keys that can have no effect from the settings of a configuration file.
+/// Removes the keys that cannot have any effect from the settings of a configuration file.
 pub(super) fn remove_keys(given: &mut Given, notes: &mut Vec<Note>) {
     let all = given.clone();
     for name in all.names() {
@@ -49,7 +50,8 @@ fn warning(name: &str, reason: &'static str) -> Note {
     Note { ignored, ..note.text("setting", name).text("reason", reason) }
 }
 
-/// Why a flag can have no effect. `setting` returns the values of the flags that are set.
+/// Why `flag` cannot have any effect, or `None` if it can. `setting` returns the values of the flags that are
+/// set.
 fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'static str> {
     let is_set = |flag: &str| setting(flag).is_some();
     // A `join` with several hosts, or with a cluster size of 1, names all initial members. Such a value is

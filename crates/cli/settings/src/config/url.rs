@@ -142,7 +142,7 @@ impl Url {
     /// Checks that the URL can be a listen URL.
     ///
     /// # Errors
-    /// etcd's message if the URL has a host name, so that nothing can listen at it.
+    /// etcd's message if the host of a TCP URL is neither an IP address nor `localhost`.
     pub fn check_bind(&self) -> Result<(), String> {
         match self.scheme {
             Scheme::Unix | Scheme::Unixs => Ok(()),
@@ -185,9 +185,9 @@ impl fmt::Display for Url {
     }
 }
 
-/// Parses an entry of `--cors`: a URL of etcd's flags, or an origin as a browser sends it, which has any
-/// scheme and may lack the port. Pages without an origin of their own send `null`, and some files send
-/// `file://`.
+/// Parses an entry of `--cors`: a [`Url`], or an origin as a browser sends it, which has any scheme and may
+/// lack the port. Browsers send `null` for pages without an origin of their own, and sometimes `file://` for
+/// a page from a local file.
 ///
 /// # Errors
 /// The text is not an origin that a browser could send.

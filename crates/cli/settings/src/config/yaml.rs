@@ -1,9 +1,10 @@
 //! Reads `--config-file`: a YAML mapping of flags, some of them in sections.
 //!
-//! A file that etcd accepts has the same meaning here, or else the error names its line (`tree.rs`). Values
-//! that etcd rejects are accepted if their meaning is clear (`value.rs`). Keys are case-insensitive, and a
-//! key without a value counts as absent. An unknown key causes only a warning, since etcd ignores it. In the
-//! sections for certificates and passwords it is an error, since access would not be restricted as intended.
+//! A file that etcd accepts is never read differently here: it either has the same meaning, or is refused
+//! with an error that names the line (`tree.rs`). Values that etcd rejects are accepted if their meaning is
+//! clear (`value.rs`). Keys are case-insensitive, and a key without a value counts as absent. An unknown key
+//! causes only a warning, since etcd ignores it. In the sections for certificates and passwords it is an
+//! error, since access would not be restricted as intended.
 
 mod text;
 mod tree;
@@ -72,7 +73,7 @@ const CERTIFICATES: [(&str, &str, &str); 11] = [
         "client-skip-client-san-verification",
         "peer-skip-client-san-verification",
     ),
-    // etcd has no key for these flags.
+    // Only Cairn has this key; etcd's file cannot set the two flags.
     ("crl-file", "client-crl-file", "peer-crl-file"),
 ];
 
@@ -233,7 +234,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Sets a flag by its name in etcd 3.4 to 3.6. The current name takes precedence.
+    /// Reads a key that etcd 3.4 to 3.6 had and 3.7 has removed. The value goes to the flag or gate that
+    /// replaces the key, unless that replacement is set already.
     fn retired(&mut self, path: &str, entry: &Entry) -> Result<(), String> {
         let Some(retired) = Retired::find(path) else { return Ok(()) };
         self.notes.push(retired.note(path).with("line", entry.line));
@@ -247,13 +249,14 @@ impl Reader<'_> {
         }
     }
 
-    /// Warns of an unknown key outside of the sections for certificates. A misspelled name of such a section
-    /// is an error.
+    /// Warns of an unknown key outside of the [`SECURE`] sections. A misspelled name of such a section is an
+    /// error.
     fn unknown(&mut self, path: &str, entry: &Entry) -> Result<(), String> {
         if let Some(section) = nearest(path, SECURE) {
             return Err(format!("no such section; did you mean {section}?"));
         }
-        // Keys that begin with `x-` conventionally hold mappings for merge keys, so they cause no warning.
+        // Keys that begin with `x-` conventionally hold mappings that other keys reuse with YAML's `<<`, so
+        // they cause no warning.
         if !path.starts_with("x-") {
             let message = format!("unknown key in the configuration file{}", hint(path));
             let note = Note::new(Level::Warn, &message).text("key", path).with("line", entry.line);
@@ -266,6 +269,7 @@ impl Reader<'_> {
 
 /// The flag of a key.
 fn flag(path: &str) -> Option<&'static Flag> {
+    // `find_in_file` finds the settings that exist only in the file. A flag `is_gone` if etcd rejects it.
     let by_name =
         |name| flags::find(name).or_else(|| flags::find_in_file(name)).filter(|flag| !flag.is_gone());
     let certificates = |key: &str, is_peer| {
@@ -286,7 +290,7 @@ fn flag(path: &str) -> Option<&'static Flag> {
     }
 }
 
-/// The section of a key that is at the top level by mistake.
+/// If `path` is a top-level key that belongs in a section, returns that section.
 fn misplaced(path: &str) -> Option<&'static str> {
     let is = |flag: &str| flag == path;
     if CERTIFICATES.iter().any(|(_, client, _)| is(client)) {

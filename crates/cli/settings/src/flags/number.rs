@@ -5,8 +5,9 @@ const SYNTAX: &str = "parse error";
 /// etcd's message for a number that is too large or too small.
 const RANGE: &str = "value out of range";
 
-/// Parses an integer: an optional sign, if `min` is negative, then decimal digits, or digits after `0x`,
-/// `0o`, `0b` or `0`. Digits may be separated by underscores.
+/// Parses an integer. A sign is allowed only if `min` is negative. The digits are decimal, unless they follow
+/// the prefix `0x` (hexadecimal), `0o` or `0` (octal), or `0b` (binary). Digits may be separated by
+/// underscores.
 ///
 /// # Errors
 /// etcd's message if `text` is not an integer or not in `min..=max`.
@@ -36,7 +37,8 @@ pub(crate) fn integer(text: &str, min: i128, max: i128) -> Result<i128, &'static
     if (min..=max).contains(&value) { Ok(value) } else { Err(RANGE) }
 }
 
-/// Removes underscores. They must be single and between digits or after the prefix.
+/// Removes the underscores from the digits that follow a prefix such as `0x`. Fails for two underscores in a
+/// row, and for one at the end.
 fn without_underscores(body: &str) -> Result<String, &'static str> {
     if body.contains("__") || body.ends_with('_') {
         return Err(SYNTAX);

@@ -20,7 +20,7 @@ use crate::note::{Ignored, Level, Note};
 /// The content of a command line.
 #[derive(Debug)]
 pub(crate) enum Parsed {
-    /// A request for help. It takes precedence.
+    /// A request for help. The arguments after it are not parsed.
     Help,
     /// The flags, and the first argument that is not a flag.
     Flags { given: Given, stray: Option<String> },
@@ -62,6 +62,7 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
             notes.push(Note::new(Level::Warn, &format!("--{name} has no effect, as in etcd{hint}")));
             continue;
         }
+        // `is_gone` is true for a flag that is in the table of flags although etcd rejects it.
         let flag = find(name).filter(|flag| !flag.is_gone());
         // A retired flag is one of etcd 3.4 to 3.6 that 3.7 has renamed or removed.
         let retired = if flag.is_some() { None } else { Retired::find(name) };
@@ -167,7 +168,7 @@ pub(crate) fn environment(
         else {
             continue;
         };
-        // The current name takes precedence.
+        // If the flag that replaces the retired one is set too, its value takes precedence.
         let set = if retired.is_given(given) { Ok(()) } else { retired.set(given, value) };
         if set.is_err() {
             // The variable is reported as unrecognized below, as etcd does.

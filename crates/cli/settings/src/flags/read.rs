@@ -22,7 +22,8 @@ impl Given {
     /// A number or a duration is negative, or a value does not fit its field.
     ///
     /// # Panics
-    /// If a field names no flag. Each configuration reads all fields, so any test finds it.
+    /// If a field is neither named after a flag nor a nested struct. Loading any configuration reads all
+    /// fields, so every test that loads one finds this mistake.
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Invalid> {
         let last = Cell::new("");
         T::deserialize(Settings { given: self, last: &last })

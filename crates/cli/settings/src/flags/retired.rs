@@ -11,10 +11,11 @@ pub(crate) enum Retired {
     Renamed(&'static Flag),
     /// A feature gate.
     Gate(&'static str),
-    /// A log level: the flag is `--debug`.
+    /// `--log-level=debug`, which replaces the removed flag `--debug`.
     Debug,
-    /// The feature was removed without a replacement. Has the kind of the flag's value, and the only value
-    /// that does not request the feature, or `None` if every value is harmless.
+    /// The feature was removed without a replacement. The first field is the kind of the flag's value. The
+    /// second is the only accepted value, which leaves the feature off; it is `None` if every value is
+    /// accepted.
     Gone(Kind, Option<&'static str>),
 }
 
@@ -51,6 +52,8 @@ impl Retired {
         let renamed = || {
             let replacement =
                 if name == "log-output" { "log-outputs" } else { name.strip_prefix("experimental-")? };
+            // This `find` looks up the table of all flags. `is_gone` is true for a flag in that table that
+            // etcd rejects.
             find(replacement).filter(|flag| !flag.is_gone()).map(Retired::Renamed)
         };
         let debug = || (name == "debug").then_some(Retired::Debug);
@@ -90,7 +93,7 @@ impl Retired {
         matches!(self, Retired::Gone(_, Some(only)) if only != value)
     }
 
-    /// Sets the replacement.
+    /// Translates `value` of the removed flag, and sets the replacing flag in `given`.
     ///
     /// # Errors
     /// What is wrong with the value.

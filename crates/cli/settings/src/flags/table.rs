@@ -1,5 +1,5 @@
-//! The table of all server flags, in the order of `--help`. The constants before it are the headings of its
-//! sections.
+//! The table of all server flags, in the order of `--help`. The string constants at the top of this file are
+//! the headings of the table's sections.
 
 use super::Kind::{
     Bool, Choice, Choices, Duration, Gates, List, Millis, Origins, Seconds, Set, Signed, Text, Unsigned,
@@ -37,7 +37,8 @@ pub const IGNORED: [&str; 15] = [
     "test.outputdir",
 ];
 
-/// A row: section, name, kind, default, status, help.
+/// Builds a row of the table. `status` is `Active` if the flag works, `Accepted(reason)` if it has no effect
+/// for that reason, and `Gone` if it is listed in the help but rejected, as in etcd.
 const fn row(
     section: &'static str,
     name: &'static str,

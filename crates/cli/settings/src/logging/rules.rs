@@ -7,7 +7,7 @@ const MIB: u64 = 1024 * 1024;
 /// The default of `maxsize`, in MiB.
 const DEFAULT_SIZE: u64 = 100;
 
-/// etcd's message if there is not exactly one log file.
+/// etcd's message for `--log-outputs` with the wrong number of files.
 const ONE_FILE: &str = "--log-outputs requires a single file path when --log-rotate-config-json is defined";
 
 /// When to rotate a log file, and which old ones to keep.
@@ -26,7 +26,8 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Parses the JSON object and checks that there is exactly one log file.
+    /// Parses the JSON object. Refuses `outputs` with several files, or with a single output that is not a
+    /// file.
     ///
     /// # Errors
     /// etcd's message for invalid outputs or JSON.
@@ -62,7 +63,7 @@ impl Rules {
             match name.to_ascii_lowercase().as_str() {
                 "maxsize" => match number("maxsize", value)? {
                     0 => {}
-                    // etcd accepts a negative size and then writes nothing.
+                    // A negative size is refused here. etcd accepts it, and then writes no log.
                     size if size < 0 => return Err("maxsize must not be negative".to_owned()),
                     size => rules.max_bytes = size.unsigned_abs().saturating_mul(MIB),
                 },

@@ -24,7 +24,8 @@ use super::{Deployment, Distrust, HeldRestore, Identity, MemberState, Operations
 use crate::{DataDir, Error, Listing, found};
 
 /// Declares the enum of the files and the list `FACTS` together, so that the list cannot miss a file. *Facts*
-/// are part of the [`MemberState`], and *hints* are not.
+/// are the files that make up the [`MemberState`]. *Hints* are the remaining files, which have accessors of
+/// their own.
 macro_rules! state_files {
     (facts: $($fact:ident),*; hints: $($hint:ident),*) => {
         /// A small file in `member`, or beside it.
@@ -37,7 +38,7 @@ macro_rules! state_files {
 }
 
 // A change writes and removes files in this order. `DirectoryIds` and `LogId` show that a member has run, so
-// they follow the rest of its identity.
+// they are written after the other files of its identity.
 state_files! {
     facts: RaiseRevision, LostEntries, Outdated, DiffersFromMajority, HandedOver, FormerSources, Origin,
         BeganEmpty, LogId, DirectoryIds, Repair, RepairInProgress, Forced, RestoreHeld, MetEtcd, Standbys,
@@ -93,7 +94,7 @@ impl StateFile {
         matches!(self, Self::Origin | Self::Repair | Self::RepairInProgress)
     }
 
-    /// Adds the checksum to `json`, which gives the contents of the file.
+    /// Returns the contents of the file: `json` with its checksum added.
     fn seal(self, json: &str) -> String {
         let checksum = format!("{:08x}", crc32c::crc32c(json.as_bytes()));
         match json.strip_suffix('}').filter(|_| self.has_checksum_field()) {
@@ -190,8 +191,9 @@ impl Reader<'_> {
             has_lost_entries: self.has(File::LostEntries),
             outdated: self.parsed(File::Outdated, |bytes| Some(parse_outdated(bytes)), unreadable_outdated),
             differs_from_majority: self.has(File::DiffersFromMajority),
-            // A recorded removal lets a start with another token join again, so it is ignored if the old
-            // token is unknown.
+            // A member with a recorded removal may join again if it starts with a different rejoin token. If
+            // the old token is unreadable, the tokens cannot be compared. The record is then ignored, so that
+            // the member cannot rejoin.
             removed: self.json(File::Removed, None).filter(|_| !is_token_unknown),
         };
         let held = |error: &Error| Some(HeldRestore { store: None, reason: error.to_string() });
@@ -308,7 +310,7 @@ impl MemberState {
     }
 }
 
-/// A fact that an operator can set or clear by hand, so that messages name its file.
+/// A fact that an operator can set or clear by hand. Messages name its file with [`DataDir::path_of`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
     /// [`Distrust::outdated`].
@@ -339,7 +341,7 @@ impl DataDir {
     ///
     /// Only the files of the changed facts are written, so threads that change different facts need no lock.
     /// Each file changes atomically, but a crash can occur between two files. New facts are written before
-    /// old ones are removed, and the replica's record changes last, so that a start repeats an interrupted
+    /// old ones are removed, and the file `replica` changes last, so that a start repeats an interrupted
     /// change of role.
     ///
     /// Creating a marker needs no disk block, so it usually works on a full disk.
@@ -360,7 +362,7 @@ impl DataDir {
         if let Some(Unreadable { file, error, .. }) = old.unreadable.iter().find(is_overwritten) {
             return Err(Error::Io("change", self.path(*file), std::io::Error::other(error.clone())));
         }
-        // Writes come before removals, and the replica's record comes last.
+        // Writes come before removals, and the file `replica` comes last.
         changes.sort_by_key(|(file, contents)| {
             ((*file == StateFile::Replica) != planted::is("role-changes-first"), contents.is_none())
         });

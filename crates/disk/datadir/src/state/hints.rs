@@ -8,7 +8,8 @@ use super::files::StateFile;
 use crate::{DataDir, Error};
 
 impl DataDir {
-    /// The path of the journal that maps times to revisions. The time index appends to this file directly.
+    /// The path of the journal that maps times to revisions. The server's index of revision times appends to
+    /// this file itself, without using this crate.
     pub fn revision_times(&self) -> PathBuf {
         self.path(StateFile::RevisionTimes)
     }

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// never restored or promoted has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The timeline and the entry, if the state came from scheduled backups.
+    /// If the state came from scheduled backups, the timeline (see [`BackupId`]) and the log entry that were
+    /// restored.
     pub parent: Option<Parent>,
     /// The digest of the restored state. Members with different digests refuse each other.
     pub state: Option<String>,
@@ -39,7 +40,8 @@ pub struct Failover {
     pub successor: Option<u64>,
 }
 
-/// The random ID of a timeline, which is a branch of a cluster's backups, or of a process that writes one.
+/// A random ID in backups. It identifies either a *timeline*, which is one branch of a cluster's backups, or
+/// a process that writes backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BackupId(pub u64);

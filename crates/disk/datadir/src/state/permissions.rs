@@ -22,7 +22,8 @@ pub enum Action {
     Serve,
     /// Send a snapshot to a member or a replica.
     SendSnapshot,
-    /// Send a snapshot to a client that has not asked for this member's data explicitly.
+    /// Send a snapshot to a client, as for `snapshot save`. A client that explicitly accepts differing data
+    /// is not covered.
     SaveSnapshot,
     /// Write scheduled backups.
     BackUp,
@@ -118,7 +119,8 @@ pub struct Denied {
     pub condition: Condition,
     /// The file that records the condition.
     file: StateFile,
-    /// The error of a file that cannot be read, or the text in `outdated`.
+    /// The error of a file that cannot be read, or the reason that `Outdated::OtherCluster` has. Empty for
+    /// other conditions.
     detail: String,
 }
 
@@ -131,7 +133,8 @@ impl MemberState {
         self.conditions().into_iter().find(|held| !held.condition.allows(action)).map_or(Ok(()), Err)
     }
 
-    /// The conditions that hold, the gravest first.
+    /// The conditions that hold, the gravest first. Each comes as the [`Denied`] that is returned if the
+    /// condition forbids an action.
     fn conditions(&self) -> Vec<Denied> {
         let MemberState { role, identity: _, distrust, operations, peers: _, deployment: _, unreadable } =
             self;

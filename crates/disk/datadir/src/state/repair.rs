@@ -19,7 +19,7 @@ pub struct RepairRecord {
     pub others: Vec<String>,
     /// The number of voting members, including one that is being repaired.
     pub voters: usize,
-    /// Whether the member is a learner. Earlier releases do not write it.
+    /// Whether the member is a learner. Earlier releases do not write this field.
     pub is_learner: bool,
     /// True if the cluster accepts repair requests only with a peer's credential, and this member has none.
     pub closed: bool,
@@ -34,7 +34,7 @@ pub struct LastRepair {
     pub since: i64,
     /// What was damaged.
     pub damage: String,
-    /// The id that the member had.
+    /// The id that the member had before the repair.
     pub former: u64,
     /// The stage that the repair has reached.
     pub stage: RepairStage,
@@ -71,8 +71,8 @@ impl RepairRecord {
     /// present number of voters.
     pub fn is_owed_vote(&self, voters: usize) -> bool {
         let promised = self.last.as_ref().and_then(|last| last.gets_vote);
-        // Earlier releases do not record the former role. If the member was a voter, the cluster now has one
-        // voter fewer.
+        // Earlier releases record no promise, and may not record the former role either. The role is then
+        // inferred: if the member was a voter, the cluster now has fewer voters than this record counts.
         promised.unwrap_or(!self.is_learner && voters < self.voters)
     }
 }

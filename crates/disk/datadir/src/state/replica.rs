@@ -22,8 +22,8 @@ pub struct ReplicaRecord {
     /// The replica was a member until its cluster handed over, so it needs no `--replica-of`.
     #[serde(default)]
     pub was_member: bool,
-    /// Set if the replica's data differ from those of this incarnation of its cluster, and must be fetched
-    /// again.
+    /// Set if the replica's data differ from its cluster's, and must be fetched again. The value is the
+    /// incarnation from whose data they differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub differs_from: Option<u64>,
     /// The incarnation that the replica followed when it was first started with `--join`.
@@ -45,7 +45,8 @@ impl ReplicaRecord {
         }
     }
 
-    /// The record that makes a member the replica `id` of the members at these peer URLs.
+    /// The record of a former member that becomes a replica with the ID `id`. `members` has the peer URLs of
+    /// the members that it will follow.
     pub fn of_former_member(id: u64, cluster_id: u64, members: Vec<String>) -> ReplicaRecord {
         let learned = LearnedPeers { members, ..LearnedPeers::default() };
         ReplicaRecord { learned, was_member: true, ..ReplicaRecord::new(id, cluster_id) }
@@ -56,12 +57,13 @@ impl ReplicaRecord {
 /// of them advances to the next stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaStage {
-    /// The database has the state, and the WAL must be replaced.
+    /// The database has the state that was fetched from a source. The WAL does not belong to that state yet,
+    /// and must be replaced.
     Fetched,
     /// The replica follows its sources.
     Following {
-        /// During a planned promotion: the number of the fence, and the new incarnation to which the fenced
-        /// cluster is to hand over.
+        /// Set during a promotion with a handover: the number that identifies the old cluster's fence, and
+        /// the new incarnation to which the fenced cluster is to hand over.
         claim: Option<(u64, u64)>,
     },
     /// The replica becomes the only member of a new cluster.
@@ -69,12 +71,13 @@ pub enum ReplicaStage {
         /// The incarnation of the new cluster.
         #[serde(rename = "life")]
         incarnation: u64,
-        /// For how many seconds the replica had not been current.
+        /// For how many seconds the replica had been out of date when the promotion began.
         age: i64,
         /// Set if the replica replaces its source without a handover.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failover: Option<Failover>,
-        /// Set if the replica has compared its log with the logs that have survived elsewhere.
+        /// Set if the replica has searched other processes and the backups for log entries that are newer
+        /// than its own.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         catch_up: Option<CatchUp>,
     },
@@ -103,7 +106,7 @@ pub struct CatchUp {
     /// Whether the operator has allowed the promotion to continue without the entries in the backups.
     #[serde(default)]
     pub may_skip_backups: bool,
-    /// The timeline of the backups that this replica's data belong to.
+    /// The timeline that this replica's data belong to. A timeline is one branch of a cluster's backups.
     pub parent: Option<Parent>,
 }
 
@@ -128,8 +131,8 @@ pub struct LearnedPeers {
     pub abandoned: Option<String>,
 }
 
-/// What a source in `--replica-of` is to this replica. Its URL does not show that, since a machine has
-/// several names.
+/// What a source in `--replica-of` is to this replica. The role cannot be found by comparing the source's URL
+/// with the members' URLs, since a machine can have several names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SourceRole {
@@ -189,7 +192,7 @@ pub struct CompetingReplica {
 }
 
 impl CompetingReplica {
-    /// Stands for the contents of a file that cannot be read. The competing replica may be of any
-    /// incarnation.
+    /// The value that is used if the file `replica-rival` cannot be read. The competing replica may then have
+    /// followed any incarnation.
     pub const UNKNOWN: CompetingReplica = CompetingReplica { incarnation: 0, id: 0, name: String::new() };
 }

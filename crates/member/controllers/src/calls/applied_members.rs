@@ -1,7 +1,8 @@
-//! The request for a member's applied configuration. A member that applies an
-//! [undecided](apply::UndecidedConfChanges) addition of a learner uses it to learn the outcome, if no etcd
-//! member is left to query. An addition is undecided if etcd may have rejected it, when applying the entry,
-//! because of its limit of learners.
+//! The request for the voters, learners and removed members in a member's applied state.
+//!
+//! When etcd applies an entry that adds a learner, it may reject the addition because of its limit of
+//! learners. Such an entry is [undecided](apply::UndecidedConfChanges): a member that applies it must ask
+//! other members for the outcome. It sends this request if no etcd member is left to ask.
 //!
 //! The response waits for no read round, since all members may be querying each other about the same entry.
 

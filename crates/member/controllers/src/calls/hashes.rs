@@ -35,13 +35,13 @@ pub struct RemoteHash {
     pub compact_revision: i64,
     /// The revision that the member was at when it responded.
     pub current_revision: i64,
-    /// False if the member has shown that equal histories cannot give another hash. See
-    /// [`HashKv::is_ambiguous`].
+    /// Whether the hash may be ambiguous. It is false if the member's store was never compacted, or if its
+    /// response declares the hash unambiguous. See [`HashKv::is_ambiguous`].
     pub is_ambiguous: bool,
 }
 
 impl RemoteHash {
-    /// The hash, as the response to a request for `revision`.
+    /// Converts this hash to a [`HashKv`]. `revision` is the revision for which it was requested.
     pub fn at(&self, revision: i64) -> HashKv {
         let RemoteHash { hash, compact_revision, is_ambiguous, .. } = *self;
         HashKv { hash, compact_revision, revision, is_ambiguous }
@@ -141,22 +141,25 @@ pub(super) async fn respond(host: &impl CorruptionHost, request: &Request<Bytes>
     }
 }
 
-/// The compacted revision, if the requested `revision` has an ambiguous hash that a compaction may have
-/// changed. An etcd member would treat such a hash as proof of a difference, so it gets the error "compacted"
+/// Returns the store's compacted revision if `hash` is ambiguous, and a compaction has reached the requested
+/// `revision` in the meantime. Such a hash may differ from the requester's although the histories are equal.
+/// An etcd member would treat that as proof of corruption, so the caller responds with the error "compacted"
 /// instead.
 async fn misleading_compaction(host: &impl CorruptionHost, revision: i64, hash: &HashKv) -> Option<i64> {
     if !hash.is_ambiguous || revision <= hash.compact_revision {
         return None;
     }
     if host.raft().leader() != 0 {
-        // The sender may have applied the compaction before this member. Without a quorum, only the applied
-        // compactions count.
+        // The requester may have applied a compaction that this member has not applied yet, so a read round
+        // catches up first. If the round fails, only the compactions that are already applied here are
+        // considered.
         let _ = host.linearize().await;
     }
     Some(host.store().compact_revision()).filter(|compacted| *compacted >= revision)
 }
 
-/// Asks the member `id` at `url` for its hash at a revision.
+/// Asks the member `id` at `url` for its hash at a revision. `first_state` is the origin of this member's
+/// log, which is sent as a header.
 pub async fn request(
     host: &impl CorruptionHost,
     url: &str,

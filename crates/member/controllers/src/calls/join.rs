@@ -15,7 +15,8 @@ use crate::membership::joiners;
 
 const JOIN: &str = api::access::Route::Join.path();
 
-/// The time limit of an admission, which may need two configuration changes: a removal and an addition.
+/// The time limit of an admission, which may need two configuration changes: the removal of the member that
+/// the machine was before, and the addition of the new member.
 pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Responds to a machine's request to join, with the member list if the machine is admitted.

@@ -68,10 +68,11 @@ pub struct Description {
     /// The state with which the member's log began. It has the default value unless Cairn knows that the
     /// member was restored.
     pub origin: Origin,
-    /// The random number by which the process recognizes its own address.
+    /// The process number of the responding process. A process that receives its own number knows that it has
+    /// queried its own address.
     pub process: Option<u64>,
-    /// The peer URLs at which the member looks for a second cluster: those of its `--join` or
-    /// `--initial-cluster`.
+    /// The peer URLs in the member's `--join` or `--initial-cluster`. The member checks that no second,
+    /// competing cluster runs at these URLs.
     pub machines: Option<Vec<String>>,
     /// The member's ID, revision and time in service.
     pub status: Option<ProcessStatus>,
@@ -115,7 +116,8 @@ pub async fn query(
 /// True if the member at `url` completes a read round within `limit`. It then has a leader, and has applied
 /// all that was committed before this call.
 pub async fn has_quorum(network: &impl Transport, url: &str, limit: Duration) -> bool {
-    // Of etcd's requests between members, only this one runs a read round.
+    // The request asks whether a downgrade is enabled, but the answer does not matter. It is used because no
+    // other of etcd's requests between members runs a read round.
     let round = network.send(url, client::get(DOWNGRADE_ENABLED), Signing::Unsigned, limit).await;
     round.is_ok_and(|round| {
         round.status() == StatusCode::OK && matches!(&round.body()[..], b"true" | b"false")

@@ -1,5 +1,6 @@
-//! The requests of leader placement: the measurements by which a leader ranks the voters, and the
-//! [`Appointment`] that it sends to its successor.
+//! The requests of leader placement, which moves the leadership to the voter with the lowest latency. A
+//! leader polls the voters for the measurements by which it ranks them. After a transfer, it sends an
+//! [`Appointment`] to the new leader.
 
 use std::time::Duration;
 
@@ -21,12 +22,12 @@ const APPOINTMENT: &str = api::access::Route::Appointment.path();
 /// The time limit for a member's report. A longer wait would delay the leader's next poll of the voters.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The backoff state that a leader passes to its successor, so that the leadership does not keep moving.
+/// The backoff state that a leader passes to the next leader, so that the leadership does not keep moving.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Appointment {
-    /// The successor's term. The appointment is void in any other.
+    /// The new leader's term. The appointment is void in any other term.
     pub(crate) term: u64,
-    /// The number of consecutive polls in which another voter must be much faster before the successor
+    /// The number of consecutive polls in which another voter must be much faster before the new leader
     /// transfers the leadership.
     pub(crate) patience: Patience,
     /// The number of recent leadership transfers that bad links have caused.
@@ -34,6 +35,7 @@ pub(crate) struct Appointment {
     pub(crate) escapes: u32,
 }
 
+/// Responds to a [`request`] with this member's measurements.
 pub(super) fn respond(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&report(host)))
 }
@@ -56,8 +58,9 @@ pub(super) fn respond_appointment(host: &impl MembershipHost, request: &Request<
     reply(StatusCode::OK, TEXT, Bytes::new())
 }
 
-/// Stores an appointment for the current term. Of two appointments the greater one stays, so that an
-/// operator's choice of the leader is not overwritten.
+/// Stores an appointment for the current term. Of two appointments for one term, the one with the greater
+/// `patience` stays. A leader that an operator has chosen gets unlimited patience, so that choice is never
+/// overwritten.
 fn accept(host: &impl MembershipHost, new: &Appointment) {
     if new.term == host.raft().term() {
         let mut appointment = host.leadership().placement.appointment.lock();

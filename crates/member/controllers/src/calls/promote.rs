@@ -21,8 +21,8 @@ const NOT_LEARNER: &str = "membership: can only promote a learner member";
 const NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Promotes a learner for a client of another member. The request has the client's token, so that the leader
-/// can check the user. A client's certificate cannot be forwarded, so the leader relies on the check of a
-/// sender that proves to be a member.
+/// can check the user. A client's certificate cannot be forwarded. So a request without a token is allowed if
+/// its sender proves to be a member, since that member has already checked the user.
 pub(super) async fn respond(
     host: &impl MembershipHost,
     id: &str,
@@ -73,8 +73,9 @@ pub(crate) async fn request(
     // With authentication enabled, a client without a token was identified by its certificate.
     let has_only_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
     match host.send(url, request, Signing::Signed, limit).await {
-        // The leader demands a token, or has failed for a reason that it does not return. A certificate
-        // cannot be forwarded, so the client must send the request to the leader directly.
+        // This status means either that the leader demands a token, or that it has failed for a reason that
+        // it does not return. A certificate cannot be forwarded, so the client must send the request to the
+        // leader directly.
         Ok(response) if has_only_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
             Err(Error::NotLeader.into())
         }

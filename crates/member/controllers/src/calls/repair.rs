@@ -17,7 +17,7 @@ const SUSPECTED: &str = api::access::Route::Suspected.path();
 /// The path at which a damaged member requests its repair from the leader.
 const REPAIR: &str = api::access::Route::Repair.path();
 
-/// The path at which a process reports its random process ID, and whether its data is damaged.
+/// The path at which a process reports its *condition*: its process number, and whether its data is damaged.
 const CONDITION: &str = api::access::Route::Condition.path();
 
 /// How long a process may need to report its condition.
@@ -27,8 +27,8 @@ pub(super) fn respond_condition(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, JSON, apply::to_json(&repair::condition(host)))
 }
 
-/// The condition of the process at `url`. A process whose member does not run sends it with the status 503,
-/// and cannot sign.
+/// Requests the condition of the process at `url`. A process whose member is not running sends its condition
+/// with the status 503, and cannot sign. So the status is ignored, and no signature is used.
 pub(crate) async fn request_condition(transport: &impl Transport, url: &str) -> Option<Condition> {
     let response =
         transport.send(url, client::get(CONDITION), Signing::Unsigned, CONDITION_TIMEOUT).await.ok()?;
@@ -74,8 +74,8 @@ pub(super) fn respond_suspicion(host: &impl RepairHost) -> Response<Bytes> {
     reply(StatusCode::OK, TEXT, repair::suspect(host).to_string())
 }
 
-/// Notifies the member `id` at `url` that its data may differ. Returns whether it can be repaired
-/// automatically, or None if it does not run there.
+/// Notifies the member `id` at `url` that its data may differ. Returns whether that member can be repaired
+/// automatically. Returns `None` if there is no response, or if that member does not run at `url`.
 pub(crate) async fn report_suspicion(
     transport: &impl Transport,
     url: &str,

@@ -27,6 +27,7 @@ struct Report {
     peer_urls: Vec<String>,
 }
 
+/// Runs on a member, and records a replica's report if the replica copies this incarnation of the cluster.
 pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Response<Bytes> {
     let Some(Report { incarnation, peer_urls }) = apply::from_json(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");

@@ -62,8 +62,8 @@ fn encode(report: &SumsReport, (cluster, member): (u64, u64)) -> Vec<u8> {
     serde_json::to_vec(&json).expect("numbers make JSON")
 }
 
-/// A hash of a response body, like an ETag. Builds that hash differently still work, but always exchange
-/// whole reports.
+/// A hash of a response body, like an ETag. The hash function may differ between two builds of Cairn. Their
+/// tags then never match, so their members always exchange whole reports.
 fn tag(body: &[u8]) -> HeaderValue {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(body).into()
 }
@@ -86,6 +86,7 @@ pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> O
     let own = SumsReport::of(host);
     let ids = (host.engine().cluster_id(), id);
     let mut request = client::get(SUMS);
+    // `first_state` is this member's origin. Members with different origins are not compared.
     request.headers_mut().extend(host.first_state().map(|state| (FIRST_STATE, state)));
     request.headers_mut().insert(EXPECTED, tag(&encode(&own, ids)));
     let response = host.send(url, request, Signing::Signed, host.settings().request_timeout()).await.ok()?;

@@ -1,4 +1,5 @@
-//! The versions of members and of their cluster, and whether it is being downgraded.
+//! The HTTP requests for the versions of a member and of its cluster, and for whether the cluster is being
+//! downgraded.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ impl Versions {
     }
 }
 
-/// The versions of this member, for other members and for clients.
+/// Responds to `/version`, which both other members and clients request.
 pub fn respond(member: &impl LocalMember) -> Response<Bytes> {
     let versions = serde_json::to_vec(&Versions::of(&member.cluster()));
     reply(StatusCode::OK, JSON, versions.expect("strings can be serialized"))
@@ -64,7 +65,7 @@ pub(crate) async fn request(
     None
 }
 
-/// Whether the cluster is being downgraded.
+/// Responds with whether the cluster is being downgraded, after a read round.
 pub(super) async fn respond_downgrade_enabled(member: &impl LocalMember) -> Response<Bytes> {
     if let Err(failure) = member.linearize().await {
         return error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {failure}"));
@@ -72,7 +73,8 @@ pub(super) async fn respond_downgrade_enabled(member: &impl LocalMember) -> Resp
     reply(StatusCode::OK, TEXT, downgrade::is_enabled(&member.cluster()).to_string())
 }
 
-/// Whether the cluster is being downgraded, according to the first of `urls` that responds.
+/// Whether the cluster is being downgraded, according to the first of `urls` that gives a valid response.
+/// False if none does.
 pub(crate) async fn request_downgrade_enabled(
     transport: &impl Transport,
     urls: &[&str],

@@ -1,8 +1,10 @@
 //! Automatic compaction: `--auto-compaction-mode` and `--auto-compaction-retention`, by etcd's rules.
 //!
 //! - *periodic*: the revision is sampled ten times a period, or ten times an hour if the period is longer.
-//!   After the first period, the revision of one period ago is compacted, every period or every hour.
-//! - *revision*: every five minutes, all revisions but the latest ones are compacted.
+//!   The member compacts up to the revision of one period ago. It does so once a period, or once an hour if
+//!   the period is longer.
+//! - *revision*: every five minutes, the member compacts all but the latest N revisions, where N is the
+//!   retention.
 //!
 //! Every member samples revisions, so that a new leader can continue. Only the leader compacts. [`Schedule`]
 //! gets the time as an argument.
@@ -45,10 +47,13 @@ pub enum Schedule {
         started: Duration,
         /// The time of the last compaction.
         last: Option<Duration>,
+        /// The revision of the last compaction.
         done: i64,
     },
     Revision {
+        /// The number of latest revisions that are kept.
         kept: i64,
+        /// The revision of the last compaction.
         done: i64,
     },
 }
@@ -99,7 +104,6 @@ impl Schedule {
             return None;
         }
         match self {
-            // `done` is the revision of the last compaction.
             Self::Periodic { period, samples, started, last, done } => {
                 if last.is_some_and(|last| now.saturating_sub(last) < (*period).min(HOUR)) {
                     return None;

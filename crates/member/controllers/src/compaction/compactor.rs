@@ -11,8 +11,9 @@ use mvcc::ProgressState;
 use super::CompactionHost;
 use crate::Measurement;
 
-/// The pause after hashing, as a multiple of the time that the hashing took. If a client compacts a large
-/// store every second, some compactions are not hashed, so that the disk does not stay busy.
+/// The minimum time between two hashes of the history, as a multiple of the time that the first of them took.
+/// So if a client compacts a large store every second, some compactions are not hashed, so that the disk does
+/// not stay busy.
 const HASH_PAUSE_FACTOR: u32 = 20;
 
 /// If hashing takes no longer than this, it happens at every compaction.
@@ -25,7 +26,8 @@ pub enum NextStep {
     AfterThrottle,
     /// No rows could be removed yet: pause.
     AfterSleep,
-    /// The compaction is complete: wait for the next one, or some seconds for a hash that was postponed.
+    /// The compaction is complete: wait until the next one is requested, but at most some seconds, so that a
+    /// postponed hash is still computed.
     OnRequest,
 }
 
@@ -38,8 +40,8 @@ pub struct Compactor {
     removed: usize,
     /// The progress of moving the remaining values together, which frees the space between them.
     repacking: Repacking,
-    /// Whether this process has finished a compaction. The first one after a start was usually complete
-    /// before, and is not reported again.
+    /// Whether this process has finished a compaction. After a start, the last compaction is run once more.
+    /// It usually finds no rows, because it was complete before the restart, and is then not reported again.
     has_finished_one: bool,
     /// The earliest time at which the history may be hashed again.
     next_hash: Duration,

@@ -2,11 +2,11 @@
 //! (`apply::tenancy`). This module proposes the real compactions, which delete the history below the floors
 //! later.
 //!
-//! - The cluster keeps history for the longest `--keep-history` of any member, so a rolling restart loses no
-//!   history.
+//! - The cluster's *retention*, the time for which it keeps history, is the longest `--keep-history` of any
+//!   member, so a rolling restart loses no history.
 //! - The leader compacts what has expired.
-//! - Space wins over history: any member or replica that is short of it compacts earlier, the oldest history
-//!   first.
+//! - Space wins over history: any member or replica that is short of space compacts earlier, the oldest
+//!   history first.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use crate::calls::keep_history;
 use crate::capabilities::CapabilityError;
 use crate::{AutoCompaction, MembershipHost, sleep_until_aligned_tick};
 
-/// How often the free space is checked, and how often the members' flags and the age of the history are
-/// checked.
+/// The interval between checks of the free space.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks of the members' flags and of the age of the history.
 const TIME_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The percentage of the quota above which history is removed early.
@@ -44,11 +44,14 @@ pub(crate) async fn monitor_time(host: &(impl CompactionHost + MembershipHost)) 
 /// Proposes the longest `--keep-history` of all members, if this member's flag differs from the cluster's
 /// retention.
 pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) {
+    // `own` is this member's flag, and `kept` is the cluster's retention, both in seconds.
     let own = keep_history::own(host);
     let kept = host.cluster().tenancy.keep_history().as_secs();
     // Any member may lengthen the retention, but only the leader shortens it.
     let is_due = own > kept || own < kept && host.raft().is_leader();
     let decision = if is_due { decide(own, kept, keep_history::request_all(host).await) } else { Ok(kept) };
+    // The obstacle is the reason why this member's flag cannot take effect. It is logged only when it
+    // changes.
     let before = std::mem::replace(&mut *host.compaction().obstacle.lock(), decision.clone().err());
     match decision {
         Ok(seconds) if seconds != kept => {
@@ -88,9 +91,10 @@ async fn compact_expired(host: &impl CompactionHost) {
     }
 }
 
-/// The revision that the leader compacts now, if any. `compacted` is the last compacted revision, and
-/// `has_retention` is true if automatic compaction is on. See [`Tenancy::expired`] and
-/// [`CompactionHost::revision_ago`].
+/// The revision that the leader compacts now, if any. `compacted` is the last compacted revision.
+/// `has_retention` is true if automatic compaction is on, whatever `--keep-history` is. `revision_ago` maps
+/// an age to the revision that was current then ([`CompactionHost::revision_ago`]). From these two,
+/// [`Tenancy::expired`] computes the revision up to which history has expired.
 pub fn due(
     tenancy: &Tenancy,
     compacted: i64,
@@ -127,7 +131,8 @@ pub async fn monitor_space(host: &impl CompactionHost) {
             continue;
         };
         let reason = format!("{} {shortage}", host.settings().name);
-        // A cut removes the oldest eighth of the history. `note` is the command that records the reason.
+        // `next_cut` returns two commands: `note` records the reason, and `compaction` removes the oldest
+        // eighth of the history.
         if let Some((note, compaction)) = cluster.tenancy.next_cut(host.store(), &reason)
             && host.commit(note, None).await.is_ok()
             && host.commit(compaction, None).await.is_ok()

@@ -1,8 +1,9 @@
 //! Warns before the quota is reached, and disarms its alarm when there is room again.
 //!
 //! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm
-//! once it has been well below the quota for a while, and likewise the alarms of members that the cluster
-//! does not have, as after a removal or a restore. As in etcd, an operator may do so earlier.
+//! once its database has been well below the quota for a while. It then also disarms the alarms of members
+//! that are no longer in the cluster, as after a removal or a restore. As in etcd, an operator may disarm an
+//! alarm earlier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const TENANT_INTERVAL: Duration = Duration::from_secs(10);
 /// The percentage of a quota at which there is a warning.
 pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
-/// The percentage of the quota below which the alarm is disarmed, once the store has been there for
-/// `ROOM_DURATION`.
+/// The store has room again below this percentage of the quota. The alarm is disarmed once that has lasted
+/// for `ROOM_DURATION`.
 pub const ROOM: u64 = 90;
 /// How long the store must stay below [`ROOM`]. The text of `cairn status` promises "a minute", so change
 /// both together.
@@ -120,7 +121,8 @@ enum QuotaAction {
 /// The results of earlier checks.
 #[derive(Default)]
 struct QuotaState {
-    /// Whether the warning was logged, and the usage has not fallen clearly below [`WARN`] since.
+    /// Whether the warning was logged, and the usage has not fallen more than five points below [`WARN`]
+    /// since.
     has_warned: bool,
     /// The time since which the store has been below [`ROOM`] while the alarm is raised.
     room_since: Option<Duration>,
@@ -135,8 +137,8 @@ impl QuotaState {
         } else if now - *self.room_since.get_or_insert(now) >= ROOM_DURATION {
             return QuotaAction::ClearAlarm;
         }
-        // The warning is repeated only after the store was clearly below the limit: a store that stays near
-        // it must not log a line each second.
+        // The warning is repeated only after the usage was more than five points below `WARN`: a usage that
+        // hovers around `WARN` must not log a line each second.
         let warn = percent >= WARN && !self.has_warned;
         self.has_warned = percent >= WARN || (self.has_warned && percent >= WARN - 5);
         if warn { QuotaAction::Warn } else { QuotaAction::Nothing }

@@ -16,7 +16,7 @@ use apply::Cluster;
 
 use super::findings::{Findings, Ids, UNKNOWN_MEMBER, is_majority};
 
-/// The causes of the raised alarms that this member has seen.
+/// Remembers for which of the raised alarms this member has seen a cause.
 #[derive(Default)]
 pub(super) struct Causes {
     /// Whether a cause was seen, by the ID of the member that the alarm names.
@@ -39,7 +39,8 @@ impl Causes {
         }
     }
 
-    /// Records which of the raised alarms these findings are a cause of.
+    /// Records a cause for each raised alarm that `findings`, the result of a comparison of the members,
+    /// explain: the alarm names a member that differs, or it names member 0 and any members differ.
     pub(super) fn note(&mut self, raised: &Ids, findings: &Findings) {
         let differing = findings.differing();
         for id in raised {
@@ -48,11 +49,12 @@ impl Causes {
         }
     }
 
-    /// The raised alarms whose cause is gone. Only the findings of a comparison of all data can show that
-    /// members are equal.
+    /// The raised alarms that can be cleared, by the IDs that they name. `findings` can show that members
+    /// have equal data only if the comparison has covered all their data.
     pub(super) fn ended(&self, raised: &Ids, findings: &Findings, cluster: &Cluster) -> Ids {
         let voters = cluster.voters();
-        // The members that differ from a majority, and member 0 if a difference has no majority.
+        // The members that differ from a majority. Member 0 is included if two members differ and no majority
+        // shows which of them is damaged.
         let damaged = findings.damaged(&voters, &Ids::new());
         // A member without a name has never started, and has no data.
         let started =

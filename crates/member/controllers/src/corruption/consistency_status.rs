@@ -1,10 +1,11 @@
 //! Each member checks for itself whether its data equals the majority's, and stops serving keys if it does
 //! not.
 //!
-//! A member compares itself with the others after each start, and whenever an alarm or another member's check
-//! names it. So the result does not depend on the leader or its release, and an alarm alone stops no reads.
-//! This comparison raises no alarm: it also finds differences that are years old, and those must not stop all
-//! writes in the middle of an upgrade.
+//! An alarm or a check *names* a member if it reports that member's data as damaged. A member compares itself
+//! with the others after each start, and whenever an alarm or another member's check names it. Only this
+//! comparison of its own decides whether it serves keys. So the result does not depend on the leader or on
+//! the leader's release, and an alarm alone stops no reads. This comparison raises no alarm: it also finds
+//! differences that are years old, and those must not stop all writes in the middle of an upgrade.
 //!
 //! | status | begins when | ends when | consequences |
 //! |---|---|---|---|
@@ -37,8 +38,8 @@ const REASON: &str = "this member serves no keys, because its data differs from 
 /// The longest backoff between two comparisons, as a multiple of the setting `sum_interval`.
 const LONGEST_BACKOFF: u32 = 60;
 
-/// After a comparison, a member pauses for this many times its hashing time, even if another comparison is
-/// requested.
+/// After a comparison, a member pauses for the time that it has spent hashing, multiplied by this factor,
+/// even if another comparison is requested.
 const REST_FACTOR: u32 = 10;
 
 /// What a member knows of its data, compared with the others'.
@@ -116,7 +117,8 @@ pub fn suspect(host: &impl LocalMember) {
 }
 
 /// Makes the members that a check has named compare their data. A member that is down does so at its next
-/// start. It may never start again, so this member requests the new full backup in its place.
+/// start. A diverged member must request a new full backup, since it may have written the earlier ones. A
+/// named member may never start again, so this member makes that request for it.
 pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     if named.contains(&host.id()) {
         suspect(host);
@@ -132,8 +134,8 @@ pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     }))
     .await;
     for id in cluster.members.keys().filter(|id| named.contains(id) && **id != host.id()) {
-        // `differing` lists the members for which a new full backup has been requested already. `distrust`
-        // requests one.
+        // `backups::distrust` requests the new full backup. The cluster's list `backups.differing` has the
+        // members for which that was done already.
         if !host.cluster().backups.differing.contains(id) {
             backups::distrust(host, *id).await;
         }
@@ -178,9 +180,9 @@ fn is_named(host: &impl LocalMember) -> bool {
     raised(host).contains(&host.id())
 }
 
-/// Waits for a reason to compare again: a call of [`suspect`], or a new alarm that names this member, which
-/// is all that an etcd leader reports. While a difference is known, a change of the connected voters is a
-/// reason too, since they may now form a majority.
+/// Waits for a reason to compare again: a call of [`suspect`], or a new alarm that names this member. An etcd
+/// leader reports a difference only by such an alarm. While a difference is known, a change of the connected
+/// voters is a reason too, since they may now form a majority.
 async fn wait_for_cause(host: &impl RepairHost, was_named: bool) {
     let circumstances = || {
         let ConsistencyStatus { is_diverged, differing, .. } = consistency_status(host);
@@ -205,8 +207,8 @@ async fn review(host: &impl RepairHost) -> bool {
     let id = host.id();
     // The only voter is its own majority. Its learners compare themselves with it.
     let findings = if host.cluster().voters() == [id] { Findings::default() } else { compare(host).await };
-    // The comparison returns the name of a member with another list, so `Ok(None)` means that all lists
-    // agree.
+    // `member_lists::compare` returns the name of a member with another member list, so `Ok(None)` means that
+    // all lists agree.
     let lists_agree = !findings.has_difference() || member_lists::compare(host).await == Ok(None);
     let before = consistency_status(host);
     let voters = host.cluster().voters();
@@ -226,7 +228,8 @@ async fn review(host: &impl RepairHost) -> bool {
         backups::distrust(host, id).await;
     }
     let mut named = if lists_agree { findings.damaged(&voters, &Ids::new()) } else { Ids::new() };
-    // A repair discards the data, so it needs a finding of this process, and not only the stored status.
+    // `note_damage` leads to a repair, which discards the data. So it is called only if the present
+    // comparison has named this member, and not for a status that was merely restored from the disk.
     if named.remove(&id) && host.settings().auto_repair {
         host.repairs().note_damage("its data differ from those of a majority of the members".to_owned());
     }
@@ -279,8 +282,9 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     *host.phases().comparisons.hashing.lock() += host.now() - began;
     // The other members may not have applied this revision yet.
     host.sleep(RETRY).await;
-    // For the compacted revision, members respond with the hash from before the compaction, or with an error.
-    // So the request is then for their current revision, 0.
+    // If this member's revision is also its compacted revision, the others would respond for it with the hash
+    // from before the compaction, or with an error. So the request then has revision 0, which means each
+    // member's current revision.
     let requested_revision = if own.revision == own.compact_revision { 0 } else { own.revision };
     let mut responses =
         request_hashes_of(host, requested_revision, |id| host.connected_for(id).is_some()).await;
@@ -298,8 +302,8 @@ async fn compare_keys(host: &impl RepairHost) -> Result<Findings, ComparisonErro
     if requested_revision == 0 && revision != own.revision {
         return Ok(Findings::default());
     }
-    // The comparison expects a second hash from after the responses. The keys are not hashed again: only the
-    // revisions are updated.
+    // `Findings::of_current_data` expects two hashes of this member, from before and after the responses. The
+    // keys are not hashed again: only the revisions are updated.
     let second = HashKv { revision, compact_revision, ..own };
     let own = OwnHashes { first: own, second, current_revision: revision };
     Ok(Findings::of_current_data(host.id(), &own, &responses))

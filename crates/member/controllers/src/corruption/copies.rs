@@ -3,9 +3,9 @@
 //! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later
 //! comparison, and the two could form a majority against a healthy member. So while the alarm `CORRUPT` names
 //! the leader or member 0 (an unknown member), the leader sends no snapshot, and no member is added or
-//! promoted. A leader also sends none if its own comparison (`consistency_status`) forbids that. A difference
-//! may not be known yet, so the leader compares its data with the other voters' before it sends a snapshot to
-//! a new member.
+//! promoted. The leader also sends no snapshot while the result of its own comparison of data
+//! (`consistency_status`) forbids it. A difference may not be known yet, so the leader compares its data with
+//! the other voters' before it sends a snapshot to a new member.
 
 use std::sync::atomic::Ordering;
 
@@ -29,7 +29,7 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
     let cluster = host.cluster();
     let voters = cluster.voters();
     // In a cluster of two voters, nothing can be committed without the other voter, not even the entry that
-    // clears the alarm.
+    // clears the alarm. So that voter always gets its snapshot.
     if voters.len() == 2 && voters.contains(&to) {
         return true;
     }
@@ -67,10 +67,12 @@ async fn is_undecided(host: &impl RepairHost) -> bool {
     if !voters.iter().copied().any(is_witness) {
         return false;
     }
-    // A store that cannot be read fails the snapshot, too.
+    // If the store cannot be read, the snapshot will fail anyway, so it need not be refused here. Revision 0
+    // means the current one.
     let Ok((hash, _)) = hash_at(host, 0).await else { return false };
     let responses = request_hashes_of(host, hash.revision, is_witness).await;
-    // `of_compaction` compares only the hashes at one revision, which is all that is needed here.
+    // No compaction is involved here. `of_compaction` is used because it compares only the hashes at one
+    // revision.
     let findings = Findings::of_compaction(host.id(), &hash, &responses);
     if findings.has_difference() {
         host.repairs().has_found_difference.store(true, Ordering::Relaxed);

@@ -6,7 +6,8 @@
 //!
 //! - A member is damaged if a majority of the voters agree with each other and differ from it. Learners do
 //!   not count, since their data are a copy of the leader's.
-//! - A difference that names no member names member 0, which stands for the whole cluster, as in etcd.
+//! - If two members differ, and neither is known to be damaged, member 0 is named. It stands for the whole
+//!   cluster, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ pub(crate) const UNKNOWN_MEMBER: u64 = 0;
 /// Ids of members.
 pub(crate) type Ids = BTreeSet<u64>;
 
-/// The result of comparing two members. If two checks have different results, the later variant wins.
+/// The result of comparing two members. If two checks have different results, the variant that is declared
+/// later wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Relation {
     /// They agree in a check that covers a part of their data.
@@ -113,8 +115,9 @@ impl Findings {
             );
             findings.note(own, own, Relation::Different);
         }
-        // This member has applied all entries that the others had. If one is ahead, either of the two may be
-        // damaged.
+        // After the read round, this member has applied all entries that the others had when they responded.
+        // So a member with a higher revision differs from this one, and either of the two may be the damaged
+        // one.
         for (id, response) in hashes(responses) {
             if response.current_revision > current_revision {
                 tracing::warn!(
@@ -139,15 +142,15 @@ impl Findings {
         findings
     }
 
-    /// Compares hashes at one revision. Two hashes that neither confirm nor contradict each other leave no
-    /// finding.
-    /// Equal hashes are recorded as `if_equal`.
+    /// Compares hashes at one revision. Equal hashes are recorded as `if_equal`. Two hashes that cannot be
+    /// compared, such as those with different compact revisions, leave no finding.
     fn of_hashes(own: u64, hash: &HashKv, responses: &[PeerHash], if_equal: Relation) -> Findings {
         let mut all = vec![(own, *hash)];
         all.extend(hashes(responses).map(|(id, response)| (id, response.at(hash.revision))));
         // The hash of an empty, compacted store is *ambiguous*: equal histories can give different values, so
         // it contradicts no other ambiguous hash. An etcd member does not report whether its hash is
-        // ambiguous. An equal, unambiguous hash of another member shows that it is not.
+        // ambiguous, so its hash counts as ambiguous unless another member has an equal hash that is
+        // unambiguous.
         let unambiguous: Vec<HashKv> =
             all.iter().map(|(_, one)| *one).filter(|one| !one.is_ambiguous).collect();
         for (_, one) in &mut all {
@@ -180,7 +183,7 @@ impl Findings {
         self
     }
 
-    /// Records the relation of two members, unless a later variant is recorded for them already.
+    /// Records the relation of two members, unless a greater [`Relation`] is recorded for them already.
     fn note(&mut self, one: u64, other: u64, relation: Relation) {
         let known = self.pairs.entry((one.min(other), one.max(other))).or_insert(relation);
         *known = relation.max(*known);
@@ -238,8 +241,8 @@ impl Findings {
         damaged.retain(|id| {
             let differs =
                 |voter: &&u64| *voter != id && self.relation(**voter, *id) == Some(Relation::Different);
-            // The voters that differ from the member `id`. It is damaged if a majority of all voters is among
-            // them and agrees with one of them.
+            // `against` has the voters that differ from the member `id`. That member is damaged if the voters
+            // in `against` that agree with any single one of them form a majority of all voters.
             let against: Vec<u64> = voters.iter().filter(differs).copied().collect();
             let agreeing = |one: u64| against.iter().filter(|other| self.agree(one, **other)).count();
             against.iter().any(|one| is_majority(agreeing(*one), voters))
@@ -315,7 +318,7 @@ pub(super) mod tests {
         current_data(kv(hashes[0], 2, 10), kv(hashes[0], 2, 10), &responses)
     }
 
-    /// The same with checksums of their states; member `damaged` reports damage.
+    /// Like [`with_hashes`], but with checksums of the members' states; member `damaged` reports damage.
     pub(in crate::corruption) fn with_states(states: &[u32], damaged: u64) -> Findings {
         let report = |(id, state): (u64, &u32)| {
             let states = vec![Mark { index: 9, sum: (*state).into() }];

@@ -1,4 +1,4 @@
-//! Compares the member lists of all members, etcd's included.
+//! Compares the member lists of all members, including members that run etcd.
 //!
 //! A decision by majority assumes that all members have the same member list. Releases up to 0.6.0 added
 //! learners that etcd had refused, and most members of such a cluster can have the same wrong list. So while
@@ -26,11 +26,12 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> List<'a> {
 /// etcd, or while a difference is known. Never returns.
 pub(super) async fn monitor(host: &impl RepairHost) {
     loop {
+        // `raised` returns the members that an alarm names.
         if !raised(host).is_empty()
             || host.oldest_etcd().is_some()
             || host.repairs().other_member_list().is_some()
         {
-            // The next round retries.
+            // After an error, the next iteration compares again.
             let _ = compare(host).await;
         }
         crate::sleep_until_aligned_tick(host, host.settings().sum_interval).await;
@@ -41,7 +42,8 @@ pub(super) async fn monitor(host: &impl RepairHost) {
 /// or behind are skipped.
 ///
 /// # Errors
-/// A list is different, and no read round shows whether this member is behind.
+/// Another member's list differs, and a read round has failed, so it is unknown whether this member is just
+/// behind.
 pub(crate) async fn compare(host: &impl RepairHost) -> Result<Option<String>, engine::Error> {
     let cluster = host.cluster();
     let mut comparisons = Vec::new();

@@ -16,12 +16,13 @@ pub(crate) struct PeerHash {
     pub(crate) response: Result<RemoteHash, HashError>,
 }
 
-/// The hash at a revision (0 means the current one), and this member's current revision. If a compaction to
-/// exactly this revision was hashed, the result is the hash of the history before it.
+/// The hash at a revision (0 means the current one), and this member's current revision. The store remembers
+/// the hashes that it took just before its latest compactions. If one of those compactions was to exactly
+/// this revision, the remembered hash is returned.
 pub async fn hash_at(host: &impl CorruptionHost, revision: i64) -> Result<(HashKv, i64), ReadError> {
     let current = host.store().current_revision();
-    match host.store().compacted_hashes().into_iter().find(|kept| kept.revision == revision) {
-        Some(kept) => Ok((kept, current)),
+    match host.store().compacted_hashes().into_iter().find(|hash| hash.revision == revision) {
+        Some(hash) => Ok((hash, current)),
         None => Ok((host.hash_kv(revision).await?, current)),
     }
 }
@@ -45,7 +46,8 @@ pub(super) async fn request_hashes_of(
         let mut response = Err(HashError::Failed("no URL".to_owned()));
         for url in &other.peer_urls {
             response = hashes::request(host, url, other.id, host.first_state(), revision).await;
-            // The peer may still have its data from before a restore, so its hash proves nothing.
+            // An *unconfirmed* peer is one that may still have its data from before a restore, so its hash
+            // proves nothing.
             if host.is_unconfirmed(other.id) {
                 response = Err(HashError::Failed(
                     "the members may have been restored from different states".to_owned(),
@@ -67,9 +69,9 @@ pub(super) async fn request_hashes_of(
 
 /// The checksum reports by member ID: first that of this member, then those of all members that respond.
 pub(super) async fn request_sums(host: &impl CorruptionHost) -> Vec<(u64, SumsReport)> {
-    // An unconfirmed peer may still have its data from before a restore, and is left out.
     let own = (host.id(), SumsReport::of(host));
     let cluster = host.cluster();
+    // An unconfirmed peer may still have its data from before a restore, and is left out.
     let others =
         cluster.members.values().filter(|other| other.id != host.id() && !host.is_unconfirmed(other.id));
     let responses = join_all(others.map(|other| async {

@@ -35,7 +35,7 @@ pub trait IdentityHost: RepairHost {
     /// The wall clock, in milliseconds since 1970.
     fn unix_millis(&self) -> u64;
 
-    /// Refuses clients, or stops refusing them, as [`SharedIdentity::replaced_by`] requires.
+    /// Refuses clients if [`SharedIdentity::replaced_by`] names a standby, and stops refusing them otherwise.
     fn follow_failover(&self) {}
 }
 
@@ -49,7 +49,7 @@ pub struct SharedIdentity {
     /// The member's state as it was on disk at the start.
     pub at_start: MemberState,
     /// The peers that have sent requests without being in the member list. They can show that this member's
-    /// data is an old image.
+    /// data is outdated, as after a start from an old disk image.
     pub(super) unknown_peers: UnknownPeers,
     /// The replicas that follow this cluster, any of which may be promoted in a failover.
     pub(super) standbys: SharedStandbys,
@@ -86,7 +86,8 @@ impl SharedIdentity {
         self.identity.lock()
     }
 
-    /// The peer URL of a standby that has replaced this cluster, while the fence for that is still missing.
+    /// The peer URL of a standby that has replaced this cluster in a failover, as long as this cluster is not
+    /// fenced yet.
     pub fn replaced_by(&self) -> Option<String> {
         self.standbys.replaced_by.lock().clone()
     }
@@ -155,8 +156,8 @@ pub(super) enum Conflict {
 /// Looks once for another cluster, on the machines of `--join` and on the standbys. Returns true if there is
 /// none. `limit` is the time limit of each probe.
 async fn is_only_cluster(host: &impl IdentityHost, limit: Duration) -> Result<bool, ControllerFailure> {
-    let is_ignored = planted::is("cut-off-region-serves") && host.phases().published.is_set();
-    let standbys = async { if is_ignored { None } else { standbys::check(host, limit).await } };
+    let ignores_standbys = planted::is("cut-off-region-serves") && host.phases().published.is_set();
+    let standbys = async { if ignores_standbys { None } else { standbys::check(host, limit).await } };
     let (machines, standbys) = tokio::join!(machines::check(host, limit), standbys);
     let mut undecided = None;
     for conflict in [machines, standbys].into_iter().flatten() {
@@ -184,6 +185,8 @@ async fn wait_until_only_cluster(host: &impl IdentityHost, limit: Duration) -> R
 /// before it sends its own, so of two clusters that start together, at least one detects the other.
 pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), ControllerFailure> {
     if !planted::is("judged-before-recovery") {
+        // The only voter first applies its log, since after a crash only the log may show that it has served,
+        // or that its cluster has grown.
         machines::wait_until_recovered(host).await;
     }
     host.shared_identity().recovered.set();
@@ -226,8 +229,8 @@ pub(crate) async fn run(host: &impl IdentityHost) -> ControllerFailure {
     tokio::select! {
         biased;
         reason = directories::monitor(host) => {
-            // A majority has another history, and may lack this member's data. So no repair may discard that
-            // data.
+            // A majority has another history, so this member may have the only copy of its data.
+            // `keep_only_copy` prevents a repair from discarding that data.
             repair::keep_only_copy(host);
             ControllerFailure::Untrusted(reason)
         }

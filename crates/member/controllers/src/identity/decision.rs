@@ -23,8 +23,8 @@ pub struct Probed<'a> {
     pub origin: &'a Origin,
 }
 
-/// What a member has observed. `peer` has already refused requests with another cluster ID or an incompatible
-/// version.
+/// What a member has observed. The crate `peer` has already refused requests with another cluster ID or an
+/// incompatible version.
 #[derive(Clone, Copy)]
 pub enum Evidence<'a> {
     /// A peer requests a stream, or posts a message.
@@ -59,7 +59,7 @@ pub enum Evidence<'a> {
     },
     /// Another process has responded at the address of one of the cluster's machines.
     Machine(super::Machine<'a>),
-    /// A standby was promoted without its source.
+    /// A standby was promoted without the consent of the cluster that it copied.
     Failover {
         /// The standby's record of the failover.
         failover: backup::Failover,
@@ -88,7 +88,7 @@ pub enum IdentityDecision {
 /// The reason why a member must not serve with its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// A majority was restored from one other state.
+    /// A majority of the voters shares one restored origin, which is not this member's.
     OtherOrigin,
     /// A majority remembers another directory ID for this member, or presents other IDs than this member
     /// remembers.
@@ -159,7 +159,8 @@ impl Conditions<'_> {
             // A member that was added after the restore has a new ID, and so is not among the unconfirmed. If
             // this member has just joined, it knows no members yet.
             (Some(_), None) if own.origin.state.is_some() && !planted::is("unconfirmed-admitted") => {
-                // `listed` has the members that admitted peers have in their member lists.
+                // `listed` maps each ID in the member lists of admitted peers to whether that member has
+                // started.
                 let is_known =
                     view.cluster.members.is_empty() || view.knows(from) || own.listed.contains_key(&from);
                 is_known && !own.origin.unconfirmed.contains(&from)
@@ -222,7 +223,8 @@ impl Conditions<'_> {
         self.is_refused_by_majority(|objection| objection.refusal == Refusal::OtherDirectory)
     }
 
-    /// Members that were never restored do not count against a restored one: their own restore may follow.
+    /// Whether the objections of a majority all present the same other origin. Peers that were never restored
+    /// present none, and do not count: their own restore may follow.
     fn is_refused_for_one_origin(&self) -> bool {
         self.own.other_origins().into_iter().any(|origin| {
             self.is_refused_by_majority(|one| {
@@ -236,7 +238,8 @@ impl Conditions<'_> {
     /// must be a quorum of their cluster and outnumber this member's voters.
     fn is_older_than(&self, theirs: &ClusterInfo, has_met: bool, responding: &[u64]) -> bool {
         let ours = self.view.cluster;
-        // The peers' list is the older one: `--force-new-cluster` has removed one of its members.
+        // If the peer's list has a member that this cluster has removed, as `--force-new-cluster` does, then
+        // the peer's list is the older one.
         if theirs.members.iter().any(|other| ours.removed.contains(&other.id))
             || planted::is("old-image-serves")
         {

@@ -12,17 +12,17 @@ use datadir::{DataDir, MemberState};
 use super::controller::{evaluate, origin, update, with};
 use super::{DirectoryIds, Evidence, IdentityDecision, IdentityHost, Stop};
 
-/// How often a member checks whether a peer that has presented a directory ID has started, so that the ID can
-/// be stored.
+/// A peer's directory ID is stored only once that peer has started. This is the interval at which a member
+/// checks for that.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the directory IDs in `state`. If there are none, stores an ID that is derived from the random
-/// `number`. `is_new` is true if no leader has written to the member's log, or if the directory has had that
-/// number since its creation. Such a directory gets an odd ID, and any other an even one: only an odd ID
-/// shows peers that the directory was emptied.
+/// `number`. `is_new` is true if no leader has written to the member's log, or if `number` dates from the
+/// creation of the directory. Such a directory gets an odd ID, and any other an even one. Peers take a
+/// changed ID as proof of an emptied directory only if the new ID is odd.
 ///
-/// `--force-new-cluster` gives the directory another ID. The members that it has left behind then do not
-/// remember this directory, and so cannot prove it to be outdated.
+/// `--force-new-cluster` (`is_forced`) gives the directory another ID. The members that it has left behind
+/// then do not remember this directory, and so cannot prove it to be outdated.
 pub fn open_directory_ids(
     dir: &DataDir,
     state: &MemberState,
@@ -60,7 +60,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
             // it.
             IdentityDecision::Stop(Stop::OtherOrigin) if host.settings().auto_repair => {
                 // A member that was restored and has not written since has nothing to lose, since the backup
-                // has its data.
+                // has its data. `origin.state` is `None` for a member whose log began empty.
                 let origin = origin(host);
                 if origin.state.is_none() || host.store().current_revision() > origin.revision {
                     // The member may have writes that no other member has, so no repair may discard its data.
@@ -83,8 +83,9 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     }
 }
 
-/// Stores that a peer runs etcd. After a restart, that peer may be unreachable when this member must decide
-/// whether etcd has added a learner.
+/// Stores that a peer runs etcd. etcd may reject an entry that adds a learner, and this member must apply
+/// that entry in the same way. So it must know of the etcd peer after a restart too, when that peer may be
+/// unreachable.
 async fn remember_etcd(host: &impl IdentityHost) {
     let shared = host.shared_identity();
     if shared.met_etcd.load(Ordering::Relaxed) || host.oldest_etcd().is_none() {
@@ -96,8 +97,8 @@ async fn remember_etcd(host: &impl IdentityHost) {
     }
 }
 
-/// Stores the directory IDs of the peers that have started. Returns true if other presented IDs are still
-/// waiting for that.
+/// Stores the directory IDs of the peers that have started. Returns true if other peers have presented IDs
+/// that cannot be stored yet.
 async fn remember(host: &impl IdentityHost) -> bool {
     // The peer thread takes the identity lock, so the connections are queried before this task holds that
     // lock.

@@ -1,8 +1,8 @@
-//! Keeps the machines of one cluster from running as several.
+//! Keeps the machines that belong to one cluster from running as several separate clusters.
 //!
-//! A machine that has run alone, or was restored without member flags, is a cluster of one, and has no peer
-//! that could refuse it. So members probe the addresses in their flags, and [`super::decide`] evaluates the
-//! responses.
+//! A machine that has run alone, or was restored without `--initial-cluster`, is a cluster of one, and has no
+//! peer that could refuse it. So members probe the addresses in their flags, and [`super::decide`] evaluates
+//! the responses.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::calls::members::{Description, query};
 use crate::joining::ClusterInfo;
 use crate::waits::{self, Work};
 
-/// The interval at which a member checks whether it has applied its log. It does not grow, since each start
-/// waits for it.
+/// The interval at which a member checks whether it has applied its log. There is no backoff, since a longer
+/// interval would delay every start.
 const RETRY: Duration = Duration::from_millis(10);
 
 /// The addresses to probe: those of `--join`, or else those of `--initial-cluster` if the member has begun
@@ -25,7 +25,8 @@ const RETRY: Duration = Duration::from_millis(10);
 fn addresses(host: &impl IdentityHost) -> Vec<String> {
     let settings = host.settings();
     let cluster = host.cluster();
-    // A cluster that has shrunk, or was forced, may keep its old flags.
+    // A cluster that has shrunk to one member, by removals or by a forced start, has not begun alone. Its
+    // `--initial-cluster` may still list the removed members, whose machines are not probed.
     let began_alone = cluster.members.keys().eq([&host.id()]) && cluster.removed.is_empty();
     if cluster.lineage.successor().is_some() {
         // A promoted replica has replaced this cluster, and may rightly run on one of these machines.
@@ -57,8 +58,9 @@ pub(crate) fn describe(host: &impl IdentityHost) -> Description {
     }
 }
 
-/// Waits until the only voter has applied its log. After a crash, only the log may show that the member has
-/// served, or that its cluster has grown.
+/// If this member is the only voter and has addresses to probe, waits until it has applied its log. After a
+/// crash the database may lag behind the log, and so may not show yet that the member has served clients or
+/// that its cluster has grown.
 pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     let attempt = || async {
         if addresses(host).is_empty() || host.cluster().voters().len() > 1 {
@@ -72,8 +74,9 @@ pub(super) async fn wait_until_recovered(host: &impl IdentityHost) {
     waits::retry(host, Work::Start, Backoff::new(RETRY, RETRY), attempt).await;
 }
 
-/// Probes the other machines once, and returns the conflict with another cluster, if any. A serving member
-/// skips the probes if it has a leader, and at least as many members run as there are addresses.
+/// Probes the other machines once, and returns the conflict with another cluster, if any. `limit` is the
+/// timeout of each probe. A serving member skips the probes if it has a leader and its cluster has at least
+/// as many running members as there are addresses.
 pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<Conflict> {
     let addresses = addresses(host);
     // True once the check at the start has passed, so that the client ports may be open.
@@ -130,8 +133,9 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
                 );
                 return Some(Conflict::Lost(reason));
             }
-            // The directory is not marked as outdated, since the operator may still have to stop the old
-            // cluster.
+            // This member was restored, and the other machine runs a cluster with another origin.
+            // `Conflict::Lost` stops this member. Its directory is not marked as outdated, since the operator
+            // may stop the other cluster and then start this member again.
             IdentityDecision::RefuseRestore if theirs.origin.state != own.origin.state && has_join => {
                 return Some(Conflict::Lost(reason()));
             }
@@ -147,6 +151,7 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
 /// The advice to the operator of a member that stops because of another cluster.
 fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
+    // Whether this member was restored and has not served clients since.
     let is_new = own.origin.state.is_some() && !own.cluster_info.has_served();
     // `origin.state` is the digest of the restored state, and None for a cluster that was not restored.
     match (&own.origin.state, &theirs.origin.state) {

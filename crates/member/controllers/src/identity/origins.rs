@@ -1,5 +1,6 @@
 //! In a restored cluster, finds out which peers were restored from the same state, and stores the result.
-//! Until then such a peer is *unconfirmed*, and is refused if it presents no origin, as etcd does.
+//! Until then such a peer is *unconfirmed*, and is refused if it presents no origin. A peer that runs etcd
+//! never presents one.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
-    // The peer thread may have confirmed members since the file was read.
+    // `stored` is the origin as it is on disk, so it begins as the value that the start has read. The origin
+    // in memory may already differ, if the thread that serves peers has confirmed members since then.
     let mut stored = host.shared_identity().at_start.identity.origin.clone();
     // A member that was not restored has nothing to confirm.
     if stored.state.is_none() {
@@ -38,7 +40,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
         }
         let origin = origin(host);
         let new = origin.clone();
-        // After a failure, the next round retries.
+        // `update` writes the changed origin to disk. If that fails, the next iteration tries again.
         if origin != stored && update(host, |state| state.identity.origin = new).await.is_ok() {
             stored = origin;
         }
@@ -50,9 +52,10 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
 async fn examine(host: &impl IdentityHost, id: u64, url: &str) {
     let Some(response) = query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await else { return };
     let theirs = Probed { cluster_info: &response.cluster_info, origin: &response.origin };
-    // A hash reads all data, so it is requested only if an equal hash would confirm the peer.
+    // `learn` returns true if the response confirms the peer.
     let learn = |has_same_hash| with(host, |own, view| own.learn(view, id, theirs, has_same_hash));
-    // `learn` returns true if the response confirms the peer. It is first tried as if the hashes differed.
+    // Computing a hash reads all data. So `learn` is first tried as if the hashes differed, and the hash is
+    // requested only if an equal one would confirm the peer.
     if !learn(false)
         && evaluate(host, Evidence::Probe { from: id, theirs, has_same_hash: true })
             == IdentityDecision::Admit

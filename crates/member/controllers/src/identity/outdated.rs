@@ -1,14 +1,15 @@
-//! Stops a member that serves from an outdated member list, such as an image from the time when it was the
-//! only voter.
+//! Stops a member that serves from an outdated member list, such as a member that was started from a disk
+//! image of the time when it was the only voter.
 //!
-//! Such a member elects itself, and Raft ignores the real leader as an unknown peer. But a member starts only
-//! after its addition is committed. So if a peer has sent a request, and a later linearizable read shows that
-//! the peer was never added, there are two clusters. That holds whatever their terms are, and also while the
-//! other cluster has no leader.
+//! Such a member elects itself, and Raft ignores the real leader as an unknown peer. But a peer starts only
+//! after its own addition is committed. So if a peer has sent a request, and a later linearizable read at
+//! this member shows that the peer was never added, there are two clusters. That holds whatever the Raft
+//! terms of the two clusters are, and also while the other cluster has no leader.
 //!
-//! The peer may itself be left from an earlier cluster with the same IDs, so [`super::decide`] judges its
-//! member list. An outdated member never follows the others: it counts as damaged, and the file
-//! `member/outdated` keeps it from starting again.
+//! The outdated one may also be the peer, if it is left over from an earlier cluster with the same IDs. So
+//! [`super::decide`] judges from the peer's member list whether this member is outdated. An outdated member
+//! never becomes a follower in the other cluster: it counts as damaged, and the file `member/outdated` keeps
+//! it from starting again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,8 @@ use crate::Signing;
 use crate::calls::members::{self, PROBE_TIMEOUT};
 use crate::joining::ClusterInfo;
 
-/// The most unknown peers that are kept, and the most URLs of each: any request can add one.
+/// The most unknown peers that are remembered, and the most URLs of each. Limits are needed because any
+/// request can add a peer.
 const MAX_PEERS: usize = 16;
 const MAX_URLS: usize = 4;
 
@@ -52,6 +54,8 @@ struct Unknown {
 }
 
 impl UnknownPeers {
+    /// Records a request of the unknown peer `id`, and forgets the peers whose last request is older than
+    /// [`RECENT`].
     pub(super) fn note(&self, id: u64, mut urls: Vec<String>, has_met: bool, now: Duration) {
         let mut peers = self.peers.lock();
         peers.retain(|_, peer| now.saturating_sub(peer.at) < RECENT);
@@ -64,8 +68,8 @@ impl UnknownPeers {
 }
 
 /// Marks the directory as outdated for a reason that no repair can remove. Without the mark, a supervisor
-/// could restart this member successfully while the other cluster restarts. Returns the reason, with the
-/// instructions for removing the mark.
+/// could restart this member at a time when the competing cluster is down and so cannot be detected. Returns
+/// the reason, with the instructions for removing the mark.
 pub(super) fn refuse_starts(host: &impl IdentityHost, reason: &str) -> String {
     let reason = format!(
         "{reason}. To keep this machine's data instead, stop the other cluster for good and delete {}",
@@ -80,8 +84,8 @@ fn mark(host: &impl IdentityHost, outdated: Outdated) -> String {
     if let Err(error) = dir.update(|state| state.distrust.outdated = Some(outdated.clone())) {
         tracing::warn!(%error, "cannot write the file that marks this data directory as outdated; check the disk");
     }
-    // The refusal of a start explains the mark. It is produced from a state that has only this mark, so the
-    // text is the same even if the write has failed.
+    // The explanation is the text with which a start would be refused. That text is produced from a new state
+    // that has only this mark, so it is the same even if the write above has failed.
     let mut marked = datadir::MemberState::default();
     marked.distrust.outdated = Some(outdated);
     marked.permits(Action::Start).expect_err("an outdated member does not start").explain(dir).to_string()
@@ -103,8 +107,9 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
     reason
 }
 
-/// Delays a restarted member before it serves. The only voter needs no peer to serve, so it gives unknown
-/// peers the time to connect. Never returns if the member is outdated.
+/// Delays a restarted member before it serves. A member that is the only voter could serve at once, so it
+/// first waits for `lone_start_delay`, which gives unknown peers the time to connect. Never returns if the
+/// member is outdated.
 pub(super) async fn wait_for_unknown_peers(host: &impl IdentityHost) {
     let has_served = host.cluster().members.get(&host.id()).is_some_and(|own| !own.client_urls.is_empty());
     if host.raft().is_alone() && has_served && !host.settings().lone_start_delay.is_zero() {

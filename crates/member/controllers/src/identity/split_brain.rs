@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::View;
 use crate::calls::members::Description;
 
-/// The time in service after which a cluster counts as established. A younger one may only have booted before
-/// the other.
+/// The time in service after which a cluster counts as established. A shorter time proves nothing, since the
+/// cluster may merely have booted before its competitor.
 const SETTLED: Duration = Duration::from_secs(60);
 
 /// What a process reports about itself in response to a probe. etcd reports no such status.
@@ -40,7 +40,7 @@ pub struct Machine<'a> {
     pub own: &'a Description,
     /// The responses of all other processes at these addresses.
     pub responding: &'a [Description],
-    /// Those of the addresses that lead to this member.
+    /// The probed addresses that lead to this member itself.
     pub own_addresses: &'a [String],
     /// Whether the addresses are those of `--join`.
     pub has_join: bool,
@@ -72,9 +72,10 @@ struct Rank {
 
 impl Rank {
     /// The rank of the cluster to which the processes `side` belong. `is_after_restore` is true if either of
-    /// the two clusters was restored. Otherwise, among clusters of one, the longer history counts for more
-    /// than the time in service. The reason is that the machine with the real data is restarted with new
-    /// flags when its cluster grows, so a machine with only trial data may have served for longer.
+    /// the two clusters was restored. If neither was restored, and each has a single voter, the longer
+    /// history counts for more than the time in service. The reason is that the machine with the real data is
+    /// restarted with new flags when its cluster grows, so a machine with only trial data may have served for
+    /// longer.
     fn of(side: &[&Description], has_quorum: bool, is_after_restore: bool) -> Rank {
         let serves_for = side.iter().filter_map(|one| serves_for(one)).max();
         let is_settled = has_quorum && serves_for >= Some(SETTLED);
@@ -82,6 +83,7 @@ impl Rank {
         let revisions = side.iter().map(|one| one.status.as_ref().map_or(i64::MAX, |it| it.revision));
         let revision = revisions.max();
         let voters = side.iter().map(|one| voters(one)).max().unwrap_or(0);
+        // `origin.state` is the digest of the restored state, and is None without a restore.
         let restored = || side.iter().filter(|one| one.origin.state.is_some());
         let is_restored = restored().next().is_some();
         Rank {
@@ -112,9 +114,10 @@ fn voters(process: &Description) -> usize {
 }
 
 impl Machine<'_> {
-    /// True if the other process and this member were started for the same machines. An unrelated server may
-    /// have got one of the addresses, and a promoted standby may have the flags of the machines that it has
-    /// left.
+    /// True if the other process and this member were started for the same machines. A response at one of the
+    /// addresses does not prove that: an unrelated server may have got the address, and a promoted standby
+    /// may still have the flags of the machines that it has left. `is_newly_restored` is true if this member
+    /// was restored as a cluster of one, and has never served.
     pub(super) fn is_related(&self, view: View<'_>, is_newly_restored: bool) -> bool {
         let (Some(ours), Some(theirs)) = (&self.own.machines, &self.theirs.machines) else {
             return is_newly_restored && self.has_join;
@@ -152,7 +155,8 @@ impl Machine<'_> {
         let (ours, has_quorum) = self.our_side(view);
         let is_new_restore = self.theirs.origin.state.is_some() && !self.theirs.cluster_info.has_served();
         if is_new_restore && ours.iter().any(|one| serves_for(one).is_some()) {
-            // The other process will refuse its own restore, whatever its rank.
+            // The other process was just restored, and this cluster already serves. That process will
+            // therefore stop by itself, whatever its rank.
             return false;
         }
         let is_after_restore = self.own.origin.state.is_some() || self.theirs.origin.state.is_some();
@@ -188,9 +192,10 @@ impl Machine<'_> {
         self.responding.iter().filter(is_with_them).collect()
     }
 
-    /// Whether `other` belongs to another cluster. Machines that have run with default flags have the same
-    /// cluster ID and the same member ID, and so have all restores without member flags. They differ only by
-    /// the address of that member. A directory that etcd has used has lost its origin.
+    /// Whether `other` belongs to another cluster. IDs alone do not decide this: all machines that were
+    /// started with default flags, or restored without member flags, have the same cluster ID and member ID,
+    /// and differ only in that member's address. An origin that only one side has does not decide it either,
+    /// because a data directory loses its origin when etcd uses it.
     fn is_other_cluster(&self, view: View<'_>, other: &Description) -> bool {
         let lists = |id: u64, urls: &[String]| {
             let mut members = other.cluster_info.members.iter();

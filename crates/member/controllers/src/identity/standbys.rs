@@ -1,10 +1,10 @@
 //! Fences a cluster whose standby has replaced it in a failover.
 //!
 //! Each member stores the URLs of its replicas in the file `standbys`, and probes the replicas that have
-//! stopped reporting. A promoted replica presents the failover that its operator has declared
-//! ([`backup::Failover`]). The fence is the same as in a planned promotion ([`apply::Lineage`]), so
-//! `cairn replica promote --revert` lifts it, and the lineage keeps it from being raised twice for one
-//! failover.
+//! stopped reporting. This file treats every replica as a standby. A promoted replica responds to the probe
+//! with the failover that its operator has declared ([`backup::Failover`]). The fence is the same as in a
+//! planned promotion ([`apply::Lineage`]), so `cairn replica promote --revert` lifts it, and the lineage
+//! keeps it from being raised twice for one failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 const MAX_STANDBYS: usize = 256;
 
-/// The reports of the standbys. `reported` is stored when its URLs change.
+/// The reports of the standbys. `reported` is written to the file `standbys` whenever its set of URLs
+/// changes.
 #[derive(Default)]
 struct Standbys {
     /// By peer URL: when the replica last reported that it follows this cluster, in milliseconds since 1970.
@@ -49,7 +50,9 @@ impl Standbys {
         }
     }
 
-    /// Forgets the standbys that are gone, and returns those that may have been promoted.
+    /// Returns the URLs of the silent standbys, which may have been promoted. First forgets those that have
+    /// been silent for [`FORGET_AFTER`]. A standby without a report to this process counts as silent since
+    /// `serves_since`, the time at which the process began to serve.
     fn silent(&mut self, now: Duration, serves_since: Option<Duration>) -> Vec<String> {
         let age = |at: Option<Duration>| at.map(|at| now.saturating_sub(at));
         self.reported
@@ -124,7 +127,8 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
             conflict = raise_fence(host, url, &theirs, failover).await.or(conflict);
         }
     }
-    // Clients are refused only while `replaced_by` is set, and `follow_failover` puts that into effect.
+    // `follow_failover` makes this member refuse clients if `replaced_by` is set, and serve them again
+    // otherwise.
     if conflict.is_none() {
         *shared.standbys.replaced_by.lock() = None;
     }
@@ -162,9 +166,9 @@ async fn raise_fence(
     // number is read before the decision, so that this proposal cannot undo a later `--revert`.
     let cluster = host.cluster();
     if let IdentityDecision::Stop(_) = decision(is_current) {
-        // Only a member that is known to run etcd prevents the fence. A member that does not respond must not
-        // keep two clusters writing.
-        // The values are not needed: the request only shows which members run etcd.
+        // etcd cannot be fenced, so a member that is known to run etcd prevents the fence. A member that does
+        // not respond does not prevent it, or both clusters would continue to accept writes. The request for
+        // `--keep-history` is sent only to find out which members run etcd.
         let mut others = keep_history::request_all(host).await.into_iter();
         if let Some(Err(CapabilityError::RunsEtcd(name))) =
             others.find(|it| matches!(it, Err(CapabilityError::RunsEtcd(_))))

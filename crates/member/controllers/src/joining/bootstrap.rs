@@ -10,19 +10,20 @@
 //!   cluster.
 //! - Anything else: wait and probe again.
 //!
-//! An entry without a port means port 2380. On a machine with another peer port that is a guess, since a
-//! second cluster may run on the same hosts. Such a machine waits, and does not enter a cluster that it has
-//! found only by a guess.
+//! An entry of `--join` without a port means port 2380. If this machine uses another peer port, 2380 is only
+//! a *guess*, since a second cluster may run on the same hosts. Such a machine waits, and does not enter a
+//! cluster that it has found only by a guess.
 //!
-//! The cluster cannot split. All initial members write the same first entries under the same IDs, because
-//! both follow from the command line, so a machine that bootstraps later creates the same cluster. Only an
-//! initial member that has voted, loses its disk and bootstraps again could break that. But then another
-//! machine has data, and either responds or is missing, and no machine bootstraps while an address does not
-//! respond. So the first start needs all machines, and a quorum is enough from then on.
+//! The cluster cannot split. All initial members write the same first entries under the same IDs, because the
+//! log entries and the IDs follow from the command line. So a machine that bootstraps later creates the same
+//! cluster. The only danger is an initial member that votes, loses its disk and bootstraps again. But then
+//! another machine has the cluster's data. If that machine responds as a member of a cluster that has served,
+//! the empty machine joins instead. If it does not respond, the empty machine waits. So the first start needs
+//! all machines, and a quorum is enough from then on.
 //!
 //! With `--restore-if-empty`, only the machine at the first address restores the backups, since two machines
 //! could find different states. It then serves alone, and the others join it. If there are no backups, it
-//! bootstraps, and the other initial members do so once they see that.
+//! bootstraps. The other initial members bootstrap once their probes find that it has become a member.
 //!
 //! One unsafe case is left, as in etcd: a disk that is lost after its member's first vote, and before all
 //! initial members know that the cluster serves.
@@ -115,7 +116,7 @@ pub(crate) enum Decision {
     Bootstrap(Vec<String>),
     /// Join the cluster whose members respond.
     Join,
-    /// Follow the members at these peer URLs.
+    /// Become a replica of the members at these peer URLs.
     Follow(Vec<String>),
     /// Probe again, for this reason.
     Wait(String),

@@ -8,9 +8,11 @@ use crate::start::StepResult;
 
 /// Decides whether this machine may bootstrap. `read` is the result of [`backup::own_backups`]: a description
 /// of this cluster's backups, or None if there are none. [`StepResult::NoBackups`] allows the bootstrap.
-/// Backups that cannot be read may have data, so they prevent the bootstrap too. The exception is a machine
-/// that starts late, when its cluster already serves. `peer_urls` are those of the other initial members of
-/// `cluster_id`.
+/// Existing backups prevent the bootstrap, and so do unreadable ones, which may have data.
+///
+/// The exception is an initial member that starts late, after the others have created the cluster and served
+/// clients. It gets `NoBackups` even if there are backups. `peer_urls` are the peer URLs of the other initial
+/// members of the cluster `cluster_id`.
 pub async fn check_backups(
     read: Result<Option<String>, backup::Error>,
     cluster_id: u64,
@@ -25,7 +27,9 @@ pub async fn check_backups(
     };
     let peers =
         join_all(peer_urls.iter().map(|url| query(network, url, Signing::Unsigned, PROBE_TIMEOUT))).await;
-    // A peer that has not served may only have overlooked the backups, and a restored peer has another log.
+    // Two kinds of peers do not show that this machine is late. A peer whose cluster has not served clients
+    // may have bootstrapped only because it overlooked the backups. A restored peer, which has an
+    // `origin.state`, has another log than the one that a bootstrap would begin.
     let is_late = peers.iter().flatten().any(|peer| {
         peer.cluster_info.cluster_id == cluster_id
             && (peer.cluster_info.has_served() || planted::is("any-founder-is-followed"))

@@ -92,7 +92,8 @@ pub async fn admit(
     if !leader.raft().is_leader() {
         return Err(JoinRequestError::NotLeader);
     }
-    // A starting leader may still have to correct its own address, or to stop because of another cluster.
+    // A leader admits no machine before it has published itself: until then it may still have to correct its
+    // own address, or to stop because it finds a competing cluster.
     if !leader.phases().published.is_set() && !planted::is("admitted-while-starting") {
         return Err(JoinRequestError::Refused("the leader is starting".to_owned()));
     }
@@ -119,6 +120,7 @@ pub async fn admit(
             membership::remove_in(leader, term, id).await?;
         }
     }
+    // Adds the machine as a learner (`true`). Like the removal, the change enters the log only in `term`.
     let (learner, members) = match membership::add_in(leader, term, &request.peer_urls, true).await {
         Err(error @ ChangeError::Unhealthy) => {
             let cluster = leader.cluster();
@@ -141,8 +143,8 @@ pub async fn admit(
 /// Admits a machine only as a member that was already added with its address, and has never started. Any
 /// other machine is refused with the message `why`. Returns the member list.
 ///
-/// If there is a leader, only the leader should get this request. But the machine may be the one that the
-/// quorum lacks, so without a leader any member may admit it.
+/// If there is a leader, only the leader should get this request. But the cluster may have no quorum until
+/// this very machine joins, so without a leader any member may admit it, and is then passed as `leader`.
 ///
 /// # Errors
 /// No such member exists, or another machine has joined as that member.
@@ -209,7 +211,8 @@ fn decide_admission(
     connected_for: impl Fn(u64) -> Option<Duration>,
 ) -> Admission {
     let members = cluster.members.values();
-    // The members that have the machine's name or one of its addresses. Such a member is its `former` self.
+    // The members that have the machine's name or one of its addresses. If there is exactly one, it is the
+    // `former` member, which the machine was before it lost its data.
     let mut same: Vec<&Member> = members
         .filter(|member| member.name == request.name || urls_overlap(&member.peer_urls, &request.peer_urls))
         .collect();
@@ -298,8 +301,8 @@ fn disconnected_advice(
     dead.map(advise).collect()
 }
 
-/// The command that removes a member, in backticks. It has the ID if the command or a shell could misread the
-/// name.
+/// The command that removes a member, in backticks. It identifies the member by name, or by ID if `cairn` or
+/// a shell could misread the name.
 pub fn removal(cluster: &Cluster, id: u64) -> String {
     let is_unambiguous = |name: &String| {
         name.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -13,9 +13,10 @@
 //! | it is admitted | it sets the old data aside |
 //! | it has caught up, and its cluster has removed that ID | it deletes the old data |
 //!
-//! Every other start runs the old member. So the directory never bootstraps a cluster, and a member that only
-//! believed itself removed continues. Data of another cluster, such as the one before all other disks were
-//! lost, may be the last copy, and is kept.
+//! A start that does not meet the conditions of the third row runs the old member. So the directory never
+//! bootstraps a cluster, and a member that only believed itself removed continues. If the new member's
+//! cluster has not removed the old ID, the old data belongs to another cluster, such as one whose other disks
+//! were all lost. That data may be the last copy, and is kept.
 
 use datadir::{DataDir, Error, MemberState};
 use futures_util::future::join_all;
@@ -48,8 +49,8 @@ pub fn predecessor(state: &MemberState, token: &str) -> Option<u64> {
     state.distrust.removed.filter(|_| !token.is_empty() && is_new)
 }
 
-/// True if a cluster serves at the other addresses of `--join`, and none of its members there lists the
-/// member `id`.
+/// True if the removal of the member `id` is confirmed: at the other addresses of `--join`, at least one
+/// member of a cluster that has served clients responds, and no such member lists `id`.
 pub async fn is_confirmed(network: &impl Transport, settings: &ControllerSettings, id: u64) -> bool {
     let mut probes = Vec::new();
     for url in &settings.join {

@@ -17,16 +17,16 @@
 //! ([`continue_repairs`]). [`decide`] is a function of that state and of what the leader has just observed.
 //! Its rules:
 //!
-//! - One repair runs at a time, until its member has the role that it had.
-//! - A voter is removed only if the other voters are a quorum. If it still runs, these must also be undamaged
-//!   and up to date, because the cluster loses a working vote.
-//! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was
-//!   emptied bootstraps the cluster again under the same IDs, and the member that it has never seen has the
-//!   only copy of the data.
+//! - One repair runs at a time, until the successor has the former member's role (voter or learner).
+//! - A voter is removed only if the other voters are a quorum. If the voter still runs, the others must
+//!   also be undamaged and up to date, because the cluster loses a working vote.
+//! - A voter is removed only if it has served in this cluster, or if the cluster began with a restore. The
+//!   reason: if a majority of the data directories is emptied, those members create an empty cluster with the
+//!   same IDs. A voter that has never served in that cluster then has the only copy of the old data.
 //! - No member is removed while the member lists differ: it may be the only one with the right list.
 //! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory
 //!   cannot.
-//! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
+//! - A member that was removed other than for a repair stays out, as does an old copy of a repaired member.
 //! - A repair that cannot continue raises the alarm [`apply::REPAIR_BLOCKED`], which is cleared when its
 //!   cause is gone.
 
@@ -60,7 +60,7 @@ pub struct RepairRequest {
     pub member: u64,
     /// The member's peer URLs, as it last knew them.
     pub peer_urls: Vec<String>,
-    /// The random number of the process.
+    /// The process number of the requester.
     pub process: u64,
     /// Why the member cannot be repaired now. The request then only raises the alarm.
     pub obstacle: Option<String>,
@@ -69,7 +69,7 @@ pub struct RepairRequest {
 /// What a process reports about itself at its peer URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// The random number of the process.
+    /// The process number of the responding process.
     pub process: u64,
     /// Whether it knows that its data are damaged.
     pub is_damaged: bool,
@@ -528,7 +528,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
             // The successor publishes its name, and so counts as started, only after it has compared its data
             // with the others'.
             if successor.has_started() && has_caught_up(matched(&status, id).0, status.stable.0) {
-                // The next call retries it.
+                // If the promotion fails, the next call retries it.
                 let _ = promote_as_leader(leader, id).await;
             }
         }
@@ -559,7 +559,8 @@ async fn end_alarms(leader: &impl RepairHost) {
     }
 }
 
-/// The voter to which a damaged leader hands over: the best successor that reports no damage.
+/// The voter to which a damaged leader hands over: Raft's best candidate among those that report no damage.
+/// Here, `successor` means the next leader, not the new member of a repair.
 pub async fn undamaged_voter(leader: &impl RepairHost) -> Option<u64> {
     let mut voters = connected_voters(leader);
     let cluster = leader.cluster();

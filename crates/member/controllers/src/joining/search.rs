@@ -21,8 +21,8 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn probe(network: &impl Transport, url: &str) -> Probe {
     match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-            // With status 503, a machine without data describes itself in the body, and a former member names
-            // its successors in a header.
+            // With status 503, a machine without data describes itself in the body, and a former member sends
+            // a header with the peer URLs to which its cluster has moved.
             let former = members::moved_to(&response).map(Probe::FormerMember);
             apply::from_json(response.body()).map(Probe::Applicant).or(former).unwrap_or(Probe::Unreachable)
         }
@@ -104,7 +104,8 @@ pub async fn request_repair(
     let mut probed = Vec::new();
     let mut members = Vec::new();
     let mut next = addresses.to_vec();
-    // The first round probes the given addresses, and the second those that only the responses name.
+    // The first pass probes the given addresses. The second probes the further addresses in the member lists
+    // that the first pass has received.
     for _ in 0..2 {
         let probes = join_all(next.iter().map(|url| probe(network, url))).await;
         let mut named = Vec::new();
@@ -151,7 +152,8 @@ async fn join(
     for (address, ClusterInfo { members, .. }) in
         applicant.addresses.iter().zip(probes).filter_map(|(address, probe)| Some((address, probe.member()?)))
     {
-        // The probed address is tried too, since a restored member may not have published it yet.
+        // The probed address is tried too, since the member list of a restored member may not contain that
+        // address yet.
         urls.push(address);
         urls.extend(members.iter().flat_map(|member| &member.peer_urls));
     }
@@ -162,7 +164,7 @@ async fn join(
         match calls::join::request(network, url, &request).await {
             None => {}
             Some(Ok(members)) => return Ok(members),
-            // A refusal from the leader is more informative, and replaces this reason.
+            // "No leader" is only the fallback reason, because a refusal from the leader is more informative.
             Some(Err(JoinRequestError::NotLeader)) => {
                 reason.get_or_insert_with(|| "the cluster has no leader now".to_owned());
             }

@@ -7,8 +7,8 @@ use engine::{Stall, Waits};
 use crate::MembershipHost;
 use crate::waits::{self, Work};
 
-/// The number of election timeouts after which a warning is logged that no peer can connect. A slow name
-/// server delays connections for less.
+/// The number of election timeouts after which a warning is logged that no peer can connect. It is longer
+/// than the delay that a slow name server causes, so that such a delay logs no warning.
 const UNREACHABLE_WARNING: u64 = 15;
 
 /// The state of the checks, which the clock thread owns.
@@ -16,7 +16,7 @@ const UNREACHABLE_WARNING: u64 = 15;
 pub(crate) struct Fitness {
     unreachable_ticks: u64,
     commit: CommitWait,
-    /// The result of the last tick, so that only a change is logged.
+    /// Whether the database hung at the last tick, so that only the start of a hang is logged.
     database_hangs: bool,
 }
 
@@ -76,10 +76,10 @@ impl Fitness {
     /// URL works through the connections that it opens itself. But followers could not forward lease renewals
     /// to it, so it must not lead.
     fn check_reachability(&mut self, host: &impl MembershipHost) -> u64 {
-        let limit = host.settings().election_ticks();
+        let election_ticks = host.settings().election_ticks();
         let before = self.unreachable_ticks;
         self.unreachable_ticks = if host.is_unreachable() { before + 1 } else { 0 };
-        if self.unreachable_ticks == UNREACHABLE_WARNING * limit {
+        if self.unreachable_ticks == UNREACHABLE_WARNING * election_ticks {
             let urls = host.cluster().members.get(&host.id()).map(|own| own.peer_urls.join(","));
             tracing::warn!(
                 "local-member-id" = format!("{:x}", host.id()),

@@ -1,9 +1,10 @@
 //! The record that this member has lost entries, which keeps it from voting across restarts.
 //!
-//! Raft notices the loss and gets the entries again from the leader ([`raft::Raft::recovery`]). The file
-//! `member/lost-entries` exists until then. If the leader cannot resend them, or its log conflicts with
-//! committed entries, the member's data count as damaged: it is replaced under `--auto-repair`, and otherwise
-//! exits with the reason.
+//! Raft notices the loss and gets the entries again from the leader, which this file calls *recovery*
+//! ([`raft::Raft::recovery`]; unrelated to this crate's module `recovery`). The file `member/lost-entries`
+//! exists until then. If the leader cannot resend them, or the leader's log conflicts with this member's
+//! committed entries, the member's data count as damaged: the member is replaced under `--auto-repair`, and
+//! otherwise exits with the reason.
 
 use std::sync::Arc;
 
@@ -55,8 +56,8 @@ pub(crate) fn resume(state: &MemberState, node: &mut Node) {
     }
 }
 
-/// Stores a change of Raft's recovery state. This blocks Raft for a sync, which delays nothing at the start
-/// of a recovery, and happens once at its end.
+/// Stores a change of Raft's recovery state. The call blocks Raft for one disk sync. That is acceptable: when
+/// a recovery starts, the sync delays nothing, and when it ends, there is only one such sync.
 pub fn record(dir: &DataDir, leader_state: &LeaderState, recovery: Option<Recovery>) {
     // `recovery` is None once the member has all its entries again. `distrust` holds the stored reasons not
     // to rely on this member's data.

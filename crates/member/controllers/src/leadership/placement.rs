@@ -1,14 +1,16 @@
-//! Moves the leadership to the member that reaches the most voters, and its quorum fastest. A leader without
-//! the key of the backups moves it to a member that has the key.
+//! Moves the leadership to the member that reaches the most voters, and that reaches a quorum fastest. A
+//! leader without the key of the backups moves the leadership to a member that has the key.
 //!
 //! The leader *polls* the voters for their measurements, and gives their [`ranking`](super::ranking) to Raft.
-//! Raft chooses every successor by that ranking: at a stop or a removal, for a stalled disk or damaged data,
-//! and for the transfers that this module starts.
+//! In this module, a *successor* is the next leader. Raft chooses every successor by that ranking: when the
+//! leader stops, is removed, or has a stalled disk or damaged data, and for the transfers that this module
+//! starts.
 //!
 //! The *key of the backups* is `--backup-key-file`. A link's quality is `Bad`, `Unsteady` (bad some seconds
-//! ago), `Uncertain` (new, or with a recent lost probe) or `Good`, in this order. A leader's *patience* is
-//! the number of consecutive polls in which another voter must be much faster before it gets the leadership.
-//! A leader passes its patience to its successor in an *appointment*.
+//! ago), `Uncertain` (new, or with a recent lost probe) or `Good`, from worst to best. A leader's *patience*
+//! is the number of consecutive polls in which another voter must be much faster before it gets the
+//! leadership. An *escape* is a transfer that a bad link causes. A leader passes a patience and the number of
+//! recent escapes to its successor in an *appointment*.
 
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ const BAD_LINK_HEARTBEATS: u32 = 3;
 /// The time after which a link that was bad counts as repaired.
 const LINK_REPAIRED_AFTER: Duration = Duration::from_secs(60);
 
+/// The number of recent WAL syncs whose durations are kept.
 const SYNC_SAMPLES: usize = 16;
 
 /// The inputs of the placement that other threads provide.
@@ -41,7 +44,7 @@ const SYNC_SAMPLES: usize = 16;
 pub struct Placement {
     /// The number of WAL syncs so far, and a ring buffer with the durations of the last ones.
     syncs: Mutex<(usize, [Option<Duration>; SYNC_SAMPLES])>,
-    /// The backoff state that the previous leader has sent.
+    /// The appointment that the previous leader has sent.
     pub(crate) appointment: Mutex<Option<Appointment>>,
     /// The voters that reached no quorum at the last poll, or lacked the key of the backups. They are skipped
     /// as preferred leaders, since they would have to resign again.
@@ -138,7 +141,8 @@ struct TermState {
     /// The number of bad links that the leader has had throughout its term. An operator who chose this leader
     /// has accepted them.
     accepted_faults: usize,
-    /// When the leader last had at least `accepted_faults` bad links. A link may fail intermittently.
+    /// When the leader last had at least `accepted_faults` bad links. A link may fail intermittently, so
+    /// `accepted_faults` is lowered only [`LINK_REPAIRED_AFTER`] later.
     accepted_at: Duration,
     /// The last index of the log at the last poll.
     last_index: u64,
@@ -188,7 +192,8 @@ impl TermState {
             (self.syncs, _) = *host.leadership().placement.syncs.lock();
             let faster = self.gains.add(&poll);
             self.polls_without_key = if poll.lacks_key(host.id()) { self.polls_without_key + 1 } else { 0 };
-            // Writes wait during a transfer, so the attempts back off.
+            // Writes wait during a transfer, so the attempts to move to a key holder back off: they come
+            // after 2, 4, 8, … polls.
             if self.polls_without_key > 1 && self.polls_without_key.is_power_of_two() {
                 move_to_key_holder(host, &poll).await;
             } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
@@ -199,8 +204,9 @@ impl TermState {
         }
     }
 
-    /// Transfers the leadership to one of the `better` connected members, over a good link. A leader that
-    /// commits nothing, because it has no good links to a quorum, resigns.
+    /// Transfers the leadership to one of `better`, the members that reach more voters than this leader, if
+    /// the link to that member is good. A leader that commits nothing, because it reaches no quorum, resigns
+    /// in favour of such a member whatever the link's quality.
     async fn leave_bad_link(
         &mut self,
         host: &impl RepairHost,
@@ -227,8 +233,8 @@ impl TermState {
             host.engine().inbox().call(move |raft| raft.resign(NodeId(to)));
         }
         match membership::transfer(host, to).await {
-            // The successor may be distant, so it gets the least patience, and returns the leadership soon
-            // after the link has healed.
+            // The successor may be far from its quorum. So it gets the least patience (`FIRST`), and passes
+            // the leadership to a faster member soon after the link has healed.
             Ok(()) => placement::appoint(host, to, Patience::FIRST, self.escapes.count).await,
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
         }

@@ -7,9 +7,10 @@ use raft::NodeId;
 
 use crate::MembershipHost;
 
-/// The last translation, which the clock thread owns.
+/// The result of the last translation of the names. The thread that ticks Raft owns this value.
 #[derive(Default)]
 pub(crate) struct PreferredLeaders {
+    /// The IDs that were last passed to Raft.
     ids: Vec<NodeId>,
     /// The names that were last reported as unknown.
     unknown: Vec<String>,

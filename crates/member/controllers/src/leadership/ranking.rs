@@ -1,6 +1,6 @@
 //! Ranks the voters as leaders: first by the number of voters that they reach, and then by the time in which
-//! they would commit a write. A voter that lacks the key of the backups (`--backup-key-file`) comes after
-//! those that have it, and never gets the leadership for its latency.
+//! they would commit a write. A voter that lacks the encryption key of the backups (`--backup-key-file`)
+//! comes after those that have it, and is not made the leader merely because it is faster.
 //!
 //! The leader polls the voters for their [`Report`]s. A member has a *gain* if it would be a better leader
 //! than the present one, and a *move* is a leadership transfer for that reason. [`Gains`] decides on moves to
@@ -66,8 +66,8 @@ pub(super) struct VoterPoll {
 }
 
 impl VoterPoll {
-    /// The voters, best first. A voter that is down keeps its place, because it may be back when a successor
-    /// is needed.
+    /// The voters, best first. A voter is not ranked lower for being down, because it may be back when the
+    /// next leader is needed.
     pub(super) fn ranking(&self) -> Vec<u64> {
         let mut voters = self.voters.clone();
         voters.sort_by_key(|id| {
@@ -89,7 +89,8 @@ impl VoterPoll {
             .filter(|id| self.reach(*id, Quality::Uncertain) >= majority(self.voters.len()))
     }
 
-    /// Whether backups might stop under `id`, and would go on under another voter.
+    /// Whether `id` lacks `--backup-key-file`, although a voter that could lead has it. Backups might then
+    /// stop if `id` became the leader.
     pub(super) fn lacks_key(&self, id: u64) -> bool {
         self.reports.get(&id).and_then(Report::has_key_file) == Some(false)
             && self.key_holders().next().is_some()
@@ -110,8 +111,9 @@ impl VoterPoll {
         self.reach(id, Quality::Unsteady) >= majority(self.voters.len())
     }
 
-    /// The members that certainly reach a quorum, and more voters than the leader. A fault of a follower
-    /// affects all links to it alike, and so gives no member a gain.
+    /// The members that reach a quorum over good links, and that reach more voters than the leader does. A
+    /// faulty follower lowers the reach of the leader and of all other members alike, and so gives no member
+    /// a gain.
     pub(super) fn better_connected(&self) -> Vec<u64> {
         let needed = majority(self.voters.len()).max(self.reach(self.leader, Quality::Unsteady) + 1);
         let fit = self.reports.values().filter(|report| report.is_fit).map(|report| report.member);
@@ -168,9 +170,11 @@ impl VoterPoll {
 pub(crate) struct Patience(u64);
 
 impl Patience {
-    /// The patience of a leader that an election or a stop has chosen: 20 seconds.
+    /// The patience of a leader that was elected, or that got the leadership from a stopping leader: five
+    /// polls, which span 20 seconds.
     pub(super) const FIRST: Patience = Patience(5);
-    /// The patience of a leader that the operator has chosen, which never moves for latency.
+    /// The patience of a leader that the operator has chosen. Such a leader never transfers the leadership to
+    /// a faster member.
     pub(crate) const UNLIMITED: Patience = Patience(u64::MAX);
 
     /// The patience of the next leader, which grows with each move: ten minutes, four hours, four days. A
@@ -208,7 +212,7 @@ impl Gains {
         self.streaks.iter().filter(|(_, polls)| **polls >= self.patience.0).map(|(id, _)| *id).collect()
     }
 
-    /// Delays the next attempt after a failed one, during which writes had to wait.
+    /// Doubles the patience after a failed move, because writes have to wait during each attempt.
     pub(super) fn back_off(&mut self) {
         *self = Gains { patience: Patience(self.patience.0.saturating_mul(2)), ..Gains::default() };
     }
@@ -217,8 +221,8 @@ impl Gains {
 /// Decides when a leader with a bad link transfers the leadership to a better connected member.
 #[derive(Debug, Default)]
 pub(super) struct Escapes {
-    /// The number of recent moves and attempts, also those of earlier leaders. Each quadruples the wait for
-    /// the next one, since the fault may follow the leadership.
+    /// The number of recent moves and attempted moves, including those of earlier leaders. Each quadruples
+    /// the wait before the next one, since the same fault may affect whichever member leads.
     pub(super) count: u32,
     /// The number of polls with a gain since the leader's links were last all good. `last_gain` is the time
     /// of the last such poll.
@@ -244,8 +248,8 @@ impl Escapes {
         if !better.is_empty() {
             (self.polls, *last_gain) = (self.polls + 1, now);
         } else if poll.reach(poll.leader, Quality::Good) == poll.voters.len() {
-            // Only good links reset the count. A flapping link has a new connection after each outage, and so
-            // is only uncertain.
+            // `polls` is reset only if all of the leader's links are `Good`. A flapping link does not reset
+            // it: that link has a new connection after each outage, and so is only `Uncertain`.
             self.polls = 0;
         }
         let needed = |id: &u64| {

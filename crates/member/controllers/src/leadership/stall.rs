@@ -1,4 +1,4 @@
-//! Detects a disk that does not respond to the WAL.
+//! Detects a write to the WAL that hangs because the disk does not respond.
 //!
 //! A blocked write cannot be cancelled, only observed: the WAL thread records when it begins to write and
 //! when it is done. A leader whose disk does not respond transfers its leadership (see `engine::Node`). This
@@ -10,7 +10,8 @@ use std::time::Duration;
 /// The time since which the WAL thread has waited for the disk. Times count from the start of the member.
 #[derive(Default)]
 pub struct WalWait {
-    /// The start of the wait, in nanoseconds plus one. 0 means that the thread is not waiting.
+    /// The start of the wait in nanoseconds. One is added to it, because 0 means that the thread is not
+    /// waiting.
     since: AtomicU64,
     /// Whether the current wait has been logged.
     is_reported: AtomicBool,
@@ -40,7 +41,8 @@ impl WalWait {
         }
     }
 
-    /// If `hangs` is true, logs once for the current write that the disk does not respond.
+    /// Logs that the disk does not respond, at most once for each write. Does nothing unless `hangs` is true,
+    /// which is the caller's verdict that the write has lasted too long.
     pub(super) fn report(&self, now: Duration, hangs: bool) {
         let waited = self.waits(now);
         if hangs && !self.is_reported.swap(true, Ordering::Relaxed) {

@@ -42,8 +42,8 @@ impl Ticker {
         (self.last + host.settings().heartbeat).saturating_sub(host.now())
     }
 
-    /// The tick of a replica, which has no Raft. It fails the requests that were forwarded to a leader that
-    /// is now lost.
+    /// The tick of a replica, which has no Raft. Here `engine::tick` only fails the requests that were
+    /// forwarded to a leader that is now lost.
     pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
         self.last = Clock::now(host);
         engine::tick(host, false);
@@ -59,8 +59,8 @@ impl Ticker {
         let elapsed = now - std::mem::replace(&mut self.last, now);
         // `shard_stall` is the number of ticks for which a thread that serves clients has been blocked.
         self.fitness.tick(host, host.shard_stall());
-        // The flag reports that this tick is more than an election timeout late, as after a pause of the
-        // process.
+        // The second argument reports that this tick is more than an election timeout late, as after a pause
+        // of the process.
         engine::tick(host, elapsed > settings.heartbeat + settings.election_timeout);
         self.may_advance = self.may_advance && settings.initial_election_tick_advance && !advance_clock(host);
         self.preferred.tick(host);
@@ -70,8 +70,8 @@ impl Ticker {
 }
 
 /// Shortens the first election timeout. A starting member receives a heartbeat within a tick or two of being
-/// connected, so if none arrives, there is no leader to wait for. Returns true if the timeout was shortened,
-/// or need not be.
+/// connected, so if none arrives, there is no leader to wait for. Returns false if too few peers are
+/// connected yet, so that the next tick must try again.
 fn advance_clock(host: &impl MembershipHost) -> bool {
     if host.raft().leader() != 0 || host.raft().is_alone() || host.now() > TICK_ADVANCE_WINDOW {
         return true;

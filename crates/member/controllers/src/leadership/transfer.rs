@@ -7,7 +7,7 @@ use raft::NodeId;
 
 use crate::MembershipHost;
 
-/// The interval at which a leader that is about to stop checks whether its successor has been elected.
+/// The interval at which a leader that is about to stop checks whether the next leader has been elected.
 const HAND_OVER_POLL: Duration = Duration::from_millis(2);
 
 /// Asks Raft to transfer the leadership. Raft gives up after an election timeout.
@@ -48,11 +48,14 @@ pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
     } else if host.raft().is_leader() {
         transfer_to_successor(host).await;
     } else {
+        // `leave` makes this follower decline the leadership.
         engine::Host::engine(host).inbox().leave();
         engine::drive(host);
     }
 }
 
+/// Transfers the leadership to the best connected voter, and waits for the election. *Successor* here means
+/// the next leader, which Raft picks among the candidates in `host.successor`.
 async fn transfer_to_successor(host: &impl MembershipHost) {
     let mut untried = connected_voters(host);
     let limit = host.settings().election_timeout;
@@ -108,11 +111,11 @@ fn timeout_error(
     election_timeout: Duration,
     is_connection_lost: bool,
 ) -> Error {
-    let failed = elected.is_some_and(|elected| {
+    let has_leader_failed = elected.is_some_and(|elected| {
         let before = elected.checked_sub(2 * election_timeout);
         since < elected && before.is_none_or(|before| since > before)
     });
-    match (failed, is_connection_lost) {
+    match (has_leader_failed, is_connection_lost) {
         (true, _) => Error::TimeoutLeaderFail,
         (false, true) => Error::TimeoutConnectionLost,
         (false, false) => Error::Timeout,

@@ -33,7 +33,7 @@ pub enum DowngradeError {
 /// cluster version.
 pub async fn validate(member: &impl LocalMember, target: &str) -> Result<String, DowngradeError> {
     let target = parse_target(target)?;
-    // etcd checks this before its read round.
+    // A cluster without a version is refused before the read round in `check_current`, as in etcd.
     cluster_version(member)?;
     check_current(member, target).await?;
     cluster_version(member)
@@ -53,7 +53,7 @@ pub async fn enable(member: &impl LocalMember, target: &str) -> Result<String, D
 pub async fn cancel(member: &impl LocalMember) -> Result<String, DowngradeError> {
     member.linearize().await.map_err(DowngradeError::Failed)?;
     // A cluster that came from etcd keeps its old version (`is_kept`), so that a rollback stays possible. A
-    // cancellation ends that too.
+    // cancellation lets that version rise too.
     if is_enabled(&member.cluster()) || versions::is_kept(&member.cluster()) {
         set_target(member, None).await?;
     } else {
@@ -62,7 +62,7 @@ pub async fn cancel(member: &impl LocalMember) -> Result<String, DowngradeError>
     cluster_version(member)
 }
 
-/// Proposes the target of a downgrade, or its end.
+/// Proposes a downgrade to `target`. `None` proposes the end of the downgrade.
 pub(super) async fn set_target(
     member: &impl LocalMember,
     target: Option<Version>,
@@ -79,6 +79,7 @@ pub(crate) fn is_enabled(cluster: &Cluster) -> bool {
     cluster.downgrade.as_ref().is_some_and(|downgrade| downgrade.enabled)
 }
 
+/// Runs a read round, and then checks that the up-to-date cluster can start a downgrade to `target`.
 async fn check_current(member: &impl LocalMember, target: Version) -> Result<(), DowngradeError> {
     member.linearize().await.map_err(DowngradeError::Failed)?;
     let cluster = member.cluster();

@@ -33,8 +33,9 @@ pub(crate) async fn admit(
     };
     let request = JoinRequest { peer_urls, ..request };
     let Some(refusal) = refusal else {
-        // Checked here, so that the machine's former member is not removed for an addition that would fail.
-        // While the alarm `CORRUPT` may concern the leader, no member may copy its data.
+        // The leader is *disputed* while the alarm `CORRUPT` may concern it. No new member may then copy the
+        // leader's data, so the addition would fail. That is checked first, because `admit` may remove the
+        // member that the machine was before.
         if is_leader_disputed(host) {
             return Err(ChangeError::Disputed.into());
         }
@@ -45,8 +46,8 @@ pub(crate) async fn admit(
         tty::shell::quoted(&request.name),
         tty::shell::quoted(&request.peer_urls.join(","))
     );
-    // The machine may not be added automatically. It is admitted only if the operator has added a member with
-    // its URLs, and otherwise gets `why`.
+    // The machine must not be added automatically. It is admitted only if the operator has added a member
+    // with its URLs, and is otherwise refused with the message `why`.
     crate::joining::admit_expected(host, &request, &why).await
 }
 

@@ -4,7 +4,8 @@
 //! This is the only place where applying an entry depends on the network. The thread "apply" waits for
 //! [`query`], and then calls [`decide`].
 //!
-//! Servers that join at the same time, as under k3s and Talos, leave such entries behind.
+//! etcd rejects such an entry if the cluster already has as many learners as its limit allows. That happens
+//! when several servers join at the same time, as under k3s and Talos.
 //!
 //! | situation | the learner is added if |
 //! |---|---|
@@ -28,7 +29,8 @@ use crate::{IdentityHost, Signing};
 
 /// What a process has learned since its start about which peers run etcd, and which Cairn.
 pub trait PeerPrograms: IdentityHost {
-    /// The URLs of the peers that run etcd, and of those that have never connected but `may_run` it.
+    /// The URLs of the peers that are known to run etcd, and of each peer that has never connected and for
+    /// whose ID `may_run` returns true.
     fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String>;
 
     /// The URLs of the connected peers that run Cairn.
@@ -39,8 +41,9 @@ pub trait PeerPrograms: IdentityHost {
     fn removal_probe(&self, id: u64) -> Request<Bytes>;
 }
 
-/// The first response of an etcd member, or else of a member of Cairn that has applied the entry. It gives up
-/// after some seconds, since applying must not wait for an etcd that may never return.
+/// Finds out whether other members have added `learner` at the index `entry`. Returns the first response of
+/// an etcd member, or else of a member of Cairn that has applied the entry. Returns `None` if no member
+/// responds within some seconds, since applying must not wait for an etcd that may never return.
 pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Option<Evidence> {
     // Members that have never started are skipped, since their machines may not exist yet.
     let cluster = host.cluster();
@@ -52,9 +55,9 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     if let Some(evidence) = first(requests).await {
         return Some(evidence);
     }
-    // A leader that applies an entry of its own term is the first to apply it, and must not wait for a silent
-    // member.
-    // True unless this member is such a leader, so that other members may have applied the entry already.
+    // Members of Cairn are queried only if they may have applied the entry before this member. A leader is
+    // the first to apply the entries of its own term, so it skips the query, and does not wait for a silent
+    // member. `leading_term` is set once a leader has applied all entries of earlier terms.
     let may_be_behind = crate::backups::leading_term(host.engine()).is_none();
     let cairns = if may_be_behind { host.urls_of_active_cairns() } else { Vec::new() };
     let cluster_id = host.engine().cluster_id();
@@ -64,18 +67,20 @@ pub async fn query(host: &impl PeerPrograms, learner: u64, entry: Index) -> Opti
     first(requests).await
 }
 
-/// Decides how the entry is applied. `Evidence::Limit` adds the learner only within that number of learners,
-/// and `NO_ETCD` always adds it. The result is the `response` from [`query`], or else the learner limit that
-/// etcd would have with this member's flags.
+/// Decides how the entry is applied. Returns the `response` from [`query`], if there is one. Otherwise
+/// returns `Evidence::Limit(n)`, which adds the learner only if the cluster then has at most `n` learners, or
+/// `NO_ETCD`, which always adds it. The limit is the one that etcd would have with this member's flags.
 pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>) -> Evidence {
     let evidence = response.unwrap_or_else(|| match host.oldest_etcd() {
-        // A repair may exceed the limit if its leader knows of no etcd, and all members of Cairn must agree.
+        // A leader that knows of no etcd may add a repair's successor beyond the limit. All members of Cairn
+        // must apply that entry alike, so they always add a successor.
         _ if host.cluster().repair_that_added(learner).is_some() => Evidence::NO_ETCD,
         // etcd 3.5 has no flag for the limit, and always allows one learner.
         Some((3, ..=5, _)) => Evidence::Limit(1),
         Some(_) => Evidence::Limit(host.settings().max_learners),
-        // A Cairn leader with these flags proposes no entry that exceeds this limit. Planted:
-        // restart-forgets-etcd.
+        // No etcd is known, but a silent one may have rejected the entry. `learner_limit` is
+        // `--max-learners`, plus one with `--auto-repair`. A Cairn leader with this member's flags stays
+        // within that limit, so its entries are still accepted. Planted: restart-forgets-etcd.
         None if may_have_silent_etcd(host) && !planted::is("restart-forgets-etcd") => {
             Evidence::Limit(host.settings().learner_limit())
         }
@@ -116,6 +121,8 @@ async fn first<F: Future<Output = Option<Evidence>>>(mut requests: FuturesUnorde
 /// Whether the etcd member at `url` has added, removed or never seen the `learner`. None unless an etcd
 /// member of this cluster responds there.
 async fn query_etcd(host: &impl PeerPrograms, url: &str, learner: u64) -> Option<Evidence> {
+    // The first request identifies the server. Only if it is an etcd of this cluster is its current member
+    // list requested.
     let first = members::query(host, url, Signing::Unsigned, PROBE_TIMEOUT).await?;
     // Only Cairn reports a process number.
     if first.process.is_some() || first.cluster_info.cluster_id != host.engine().cluster_id() {

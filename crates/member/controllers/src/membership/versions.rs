@@ -4,9 +4,9 @@
 //! with its first leader. It rises once the last member was upgraded, and falls only in a downgrade. Members
 //! older than the cluster's version may not take part.
 //!
-//! So no older etcd can join after a rise. A cluster that came from etcd therefore keeps its version until
-//! the log records that no downgrade is wanted, which `cairn migrate finish` and `etcdctl downgrade cancel`
-//! write. Until then, its members can be rolled back to their former etcd.
+//! So no older etcd can join after a rise. A cluster that came from etcd therefore *keeps* its version until
+//! the log records that no downgrade is wanted. `cairn migrate finish` and `etcdctl downgrade cancel` write
+//! that record. Until then, the members can be rolled back to their former etcd.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 const LOWEST: Version = Version { major: 3, minor: 0 };
 
 /// The first version of clusters that began with Cairn. A lower one shows that the cluster came from etcd.
-const FIRST: Version = Version { major: 3, minor: 7 };
+const FIRST_OF_CAIRN: Version = Version { major: 3, minor: 7 };
 
 /// A version of etcd without its patch, which makes no difference to clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,8 +96,8 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
             None => _ = leader.changed().await,
         }
         // A leader begins once the first entry of its term is applied: only then does it know what earlier
-        // leaders proposed.
-        // The lessor becomes primary when that entry is applied.
+        // leaders proposed. The lessor (the table of leases) becomes primary when that entry is applied, so
+        // `is_primary` serves as the test.
         if !host.raft().is_leader() || !host.engine().shared().lessor.lock().is_primary() {
             continue;
         }
@@ -201,10 +201,11 @@ fn lowest(responses: &BTreeMap<u64, Option<Versions>>) -> Option<Version> {
 pub(crate) fn is_kept(cluster: &Cluster) -> bool {
     let version = Version::of(cluster);
     // `LOWEST` is not kept, since it only means that not all members had reported their versions.
-    version.is_some_and(|version| LOWEST < version && version < FIRST) && cluster.downgrade.is_none()
+    version.is_some_and(|version| LOWEST < version && version < FIRST_OF_CAIRN) && cluster.downgrade.is_none()
 }
 
-/// The target of the downgrade; the outer option is none if there is no downgrade.
+/// The target version of the downgrade. `None` if there is no downgrade, and `Some(None)` if its target
+/// cannot be parsed.
 fn target(cluster: &Cluster) -> Option<Option<Version>> {
     let downgrade = cluster.downgrade.as_ref().filter(|downgrade| downgrade.enabled)?;
     Some(Version::parse(&downgrade.target_version))
@@ -249,8 +250,8 @@ pub fn refuses(cluster_version: Option<&str>) -> Option<String> {
     })
 }
 
-/// True if this member can join a running cluster: it supports the version of at least one other member, and
-/// of all that respond.
+/// True if this member can join a running cluster: at least one other member reports a version that this
+/// member supports, and none reports an unsupported cluster version.
 pub async fn is_compatible(transport: &impl Transport, cluster: &Cluster, own: u64, limit: Duration) -> bool {
     let responses = request_all(transport, cluster, own, limit).await;
     let others = cluster.members.values().filter(|other| other.id != own);
@@ -271,8 +272,8 @@ fn compatible<'a>(others: impl Iterator<Item = Option<&'a Versions>>, is_downgra
     let mut found = false;
     for versions in others.flatten() {
         let Some(cluster) = Version::parse(&versions.etcdcluster) else {
-            // A new cluster has no version until its leader has asked all members. It gets none above that of
-            // any member.
+            // A new cluster has no version until its leader has asked all members. The member's own version
+            // is checked instead, since the cluster's will not be higher.
             found |= Version::parse(&versions.etcdserver).is_some_and(|server| known.contains(&server));
             continue;
         };

@@ -4,11 +4,11 @@
 //! left that knows whether a write was acknowledged. As in etcd, entries that remove all other members are
 //! appended as committed too.
 //!
-//! An alarm `CORRUPT` for a difference between members is cleared with their removal, unless it names this
-//! member.
+//! An alarm `CORRUPT` reports a difference between members. It is cleared when the other members are removed,
+//! unless it names this member.
 //!
 //! An unfinished repair is cancelled: if this member was removed for a repair, it becomes a member again, and
-//! a successor that is reserved for another member is dropped.
+//! if the ID of a successor is reserved for another member's repair, that reservation is dropped.
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
@@ -35,11 +35,11 @@ pub(super) fn alone(
     let id = *id;
     // The commit index in the WAL. The applied index can be higher, and is committed too.
     let wal_commit = recovered.hard_state.commit;
-    let known = wal_commit.max(machine.applied().0);
+    let known_commit = wal_commit.max(machine.applied().0);
     // An uncommitted removal of this member is discarded, together with all later entries.
-    let removal = recovered.entries.iter().position(|entry| entry.index > known && removes(entry, id));
+    let removal = recovered.entries.iter().position(|entry| entry.index > known_commit && removes(entry, id));
     let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
-    let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
+    let committed = recovered.entries.last().map_or(known_commit, |last| last.index.max(known_commit));
     // The present members depend on the whole log, not only on the store.
     apply_all(backend, machine, &recovered.entries)?;
     // True if a repair has removed this member, whose ID may now be added again.
@@ -57,8 +57,9 @@ pub(super) fn alone(
     let changes = changes.iter().map(|change| (EntryKind::ConfChange, change.encode_to_vec()));
     let alarms = shared.alarms.get();
     let has_others = members.iter().any(|other| other.id != id);
-    let ended = alarms.get(AlarmType::Corrupt.into()).filter(|alarm| has_others && alarm.member_id != id);
-    let disarms = ended.map(|AlarmMember { member_id, alarm }| {
+    let obsolete_alarms =
+        alarms.get(AlarmType::Corrupt.into()).filter(|alarm| has_others && alarm.member_id != id);
+    let disarms = obsolete_alarms.map(|AlarmMember { member_id, alarm }| {
         let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
         (EntryKind::Normal, api::raft_request::encode(0, &request))
     });
@@ -89,7 +90,7 @@ pub(super) fn alone(
         "local-member-id" = format!("{id:x}"),
         "wal-commit-index" = wal_commit.0,
         "commit-index" = last.0,
-        "uncommitted-entries" = committed.0 - known.0,
+        "uncommitted-entries" = committed.0 - known_commit.0,
         "discarded-uncommitted-entries" = dropped,
         "removed-members" = members.iter().filter(|other| other.id != id).count(),
         "forcing restart member"
@@ -104,8 +105,8 @@ pub(super) fn removes(entry: &Entry, id: u64) -> bool {
         if change.r#type == Some(ConfChangeType::ConfChangeRemoveNode.into()) && change.node_id == Some(id))
 }
 
-/// The configuration changes that leave `id` as the only member. It first becomes a voter if it is none,
-/// because the last voter cannot be removed. Then all other members are removed.
+/// The configuration changes that leave `id` as the only member. If that member is not a voter, it first
+/// becomes one, because the last voter cannot be removed. Then all other members are removed.
 fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
     let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
         id: None,
@@ -114,14 +115,14 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
         context,
     };
     let own = cluster.members.get(&id);
-    // The successor from this member's repair may have its address, and has to be removed before this member
-    // is added again.
+    // If a repair has removed this member, its successor may have the same peer URL. Such a successor has to
+    // be removed before this member is added again.
     let has_own_address = |other: &&Member| {
         own.is_none()
             && other.is_learner
             && other.peer_urls.iter().any(|url| settings.peer_urls.contains(url))
     };
-    let (first, last): (Vec<&Member>, Vec<&Member>) =
+    let (removed_first, removed_last): (Vec<&Member>, Vec<&Member>) =
         cluster.members.values().filter(|member| member.id != id).partition(has_own_address);
     // The context of the change that makes this member a voter, if it is not one.
     let voter_context = match own {
@@ -138,8 +139,10 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
     };
     let added = voter_context.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
     let remove = |other: u64| change(ConfChangeType::ConfChangeRemoveNode, other, None);
-    let mut changes: Vec<ConfChange> = first.iter().map(|other| remove(other.id)).chain(added).collect();
-    // A successor that is only reserved is added and removed at once, which ends its repair.
+    let mut changes: Vec<ConfChange> =
+        removed_first.iter().map(|other| remove(other.id)).chain(added).collect();
+    // An unfinished repair may have reserved an ID for a successor that is not a member yet. Adding that
+    // successor and removing it again ends the repair.
     if let Some((_, repair)) = cluster.unfinished_repair()
         && !cluster.members.contains_key(&repair.successor)
     {
@@ -147,6 +150,6 @@ fn changes(settings: &ControllerSettings, id: u64, cluster: &Cluster) -> Vec<Con
         changes.push(change(ConfChangeType::ConfChangeAddLearnerNode, repair.successor, learner));
         changes.push(remove(repair.successor));
     }
-    changes.extend(last.iter().map(|other| remove(other.id)));
+    changes.extend(removed_last.iter().map(|other| remove(other.id)));
     changes
 }

@@ -2,8 +2,9 @@
 //!
 //! A forced start that may have lost writes raises the revision, so that no revision is used twice. The
 //! removal of the other members is in the WAL, and the raised revision in the store, so a crash can leave
-//! only one of the two. So a [`Raise`] is recorded before both, and removed after both. Any start of a
-//! cluster's only member that finds it raises the revision.
+//! only one of the two. So a [`Raise`] is recorded in the data directory before both, and removed after both.
+//! If a later start finds that record, and the member is its cluster's only one, that start raises the
+//! revision.
 //!
 //! A *survivor* is a backup, member or replica that may have entries that this log lacks.
 //!
@@ -42,8 +43,9 @@ pub fn facts(settings: &ControllerSettings, state: &MemberState, stored: &Stored
     }
 }
 
-/// Copies the entries that only the survivors have. Unless the decision is to stop, then makes the member the
-/// only one of its cluster, with `incarnation` if the cluster has one. [`raise_revision`] must follow.
+/// Copies the entries that only the survivors have; `tail` is the end of this member's own log. Then makes
+/// the member the only one of its cluster, unless the recovery decision is to stop. If the cluster has an
+/// incarnation, `incarnation` replaces it. [`raise_revision`] must follow.
 ///
 /// If a cluster has continued without this member, the function returns before it copies or changes anything.
 pub async fn force(
@@ -55,7 +57,8 @@ pub async fn force(
 ) -> Result<Compared, StartupError> {
     let state = dir.state()?;
     let facts = facts(settings, &state, stored);
-    // `is_explicit` is true if the operator has accepted the loss of writes.
+    // `is_explicit` is true if the operator has accepted the loss of writes. `find_successor` looks for a
+    // survivor whose cluster has continued without this member.
     if !facts.is_explicit
         && let Some(ahead) = find_successor(tail, survivors).await
     {
@@ -65,18 +68,19 @@ pub async fn force(
     let mut raise = state.operations.raise.unwrap_or_default();
     // The revision must be raised above any that a survivor has reached.
     raise.highest = survivors.iter().map(|one| one.reach().revision).fold(raise.highest, i64::max);
-    // The raise is recorded first, because once the entries are in the log, nothing else shows that the log
-    // had lacked them. A member that does not have every write anyway needs no early record, since a repeated
-    // start comes to the same decision.
+    // The raise is recorded before missing entries are copied, because after a crash nothing else would show
+    // that the log had lacked them. If `has_every_write` is false, that early record is unnecessary, since a
+    // repeated start comes to the same decision without it.
     let mut is_recorded = !facts.has_every_write || planted::is("loss-unrecorded");
-    let keep = |batch: Batch<'_>| {
-        // The batch has entries that a quorum has committed without this member.
+    let append_batch = |batch: Batch<'_>| {
+        // `shows_loss` means that the batch has entries that a quorum has committed without this member.
         if batch.shows_loss && !std::mem::replace(&mut is_recorded, true) {
             record(dir, raise)?;
         }
+        // `keep` appends the entries durably to this member's log.
         keep(backend, stored, batch.entries, batch.committed)
     };
-    let compared = compare(tail, survivors, facts, keep).await?;
+    let compared = compare(tail, survivors, facts, append_batch).await?;
     match compared.verdict {
         RecoveryDecision::Continue => {}
         RecoveryDecision::RaiseRevision => {
@@ -84,6 +88,7 @@ pub async fn force(
         }
         _ => return Ok(compared),
     }
+    // Appends the entries that remove all other members.
     alone(settings, backend, stored, incarnation)?;
     if !compared.taken_from.is_empty() {
         flush(backend)?;
@@ -93,8 +98,8 @@ pub async fn force(
     Ok(compared)
 }
 
-/// Raises the revision if a forced start has left that to do, and returns true. The data must be opened again
-/// then.
+/// Raises the revision if a forced start has recorded a [`Raise`]. Returns whether the revision was raised,
+/// in which case the caller must open the member's data again.
 pub fn raise_revision(
     dir: &DataDir,
     (backend, stored): (&Backend, &mut StoredMember),

@@ -14,10 +14,10 @@ use crate::startup::StoredMember;
 pub struct Members {
     /// The peer URLs of this member.
     pub own: Vec<String>,
-    /// The peer URLs of the other members that may run, by ID.
+    /// The peer URLs of the other members, by ID. A sole other member that has never started is left out.
     pub others: BTreeMap<u64, Vec<String>>,
-    /// True if this member is a voter, with at most one other, whichever of the uncommitted entries take
-    /// effect. It then has every acknowledged write.
+    /// True if this member is one of at most two voters, no matter which uncommitted entries take effect.
+    /// Every quorum then includes this member, so it has every acknowledged write.
     pub is_in_every_quorum: bool,
 }
 
@@ -36,7 +36,7 @@ impl Members {
             let is_committed = entry.index <= stored.log.hard_state.commit;
             match change.r#type() {
                 // An uncommitted change may or may not take effect, so the worse case counts: more voters,
-                // and no vote for this member.
+                // and this member not among them.
                 ConfChangeType::ConfChangeAddNode => {
                     voters.insert(change.node_id());
                     is_voter |= is_committed && change.node_id() == stored.id;
@@ -52,8 +52,9 @@ impl Members {
             }
         }
         let own = urls.remove(&stored.id).unwrap_or_default();
-        // If the only peer has never started, it has no writes, and is left out. Its addition has cost the
-        // quorum, and another forced start is the remedy.
+        // If the only peer has never started, it has no writes, and is left out. Adding such a peer leaves a
+        // cluster of one member without a quorum, and the forced start that repairs this must not depend on
+        // the peer.
         let publishes =
             |entry: &raft::Entry| api::raft_request::decode(&*entry.data).ok()?.cluster_member_attr_set;
         if let [&id] = Vec::from_iter(urls.keys())[..]

@@ -5,8 +5,10 @@
 //! All survivors are read in the same way, starting at the last committed request of the local log. Indexes
 //! and terms repeat in a cluster that was restored or bootstrapped again, but a request has a random ID. So a
 //! common request proves a common history, and a different request at the same index disproves it. A survivor
-//! whose log begins too late for either counts only if its index and revision are consistent with the local
-//! ones.
+//! whose log begins too late for such a comparison is accepted as part of the same history only if its index
+//! and revision are consistent with the local ones.
+//!
+//! A *recovery* is a forced start, a restore or a promotion. The history that it begins is a *branch*.
 //!
 //! Committed entries always replace uncommitted ones. Among uncommitted ones Raft's order of logs decides,
 //! since a write can be acknowledged before any survivor knows that it is committed.
@@ -22,7 +24,7 @@ use crate::startup::{StartupError, StoredMember};
 /// The most entries that are searched backwards for a request.
 const LOOK_BACK: usize = 256;
 
-/// Every recovery that raises the revision exceeds all known revisions by at least this much: see
+/// If a recovery raises the revision, the new revision exceeds all known ones by at least this much: see
 /// [`backup::default_bump`].
 const LEAST_RAISE: i64 = 500_000_000;
 
@@ -35,7 +37,8 @@ pub struct Reach {
     pub committed: Index,
     /// The survivor's revision.
     pub revision: i64,
-    /// False for backups that a later timeline has replaced. They count only with a common request.
+    /// False for backups that a later timeline has replaced. Such backups are accepted as part of the local
+    /// history only if they share a request with the local log.
     pub is_current: bool,
 }
 
@@ -44,7 +47,7 @@ pub trait Survivor {
     /// The survivor's position when it responded.
     fn reach(&self) -> Reach;
 
-    /// For a timeline of the backups, its end.
+    /// For a timeline of the backups, its ID and its last state. `None` for a member or a replica.
     fn timeline(&self) -> Option<Parent> {
         None
     }
@@ -82,7 +85,7 @@ pub struct Tail {
     before: (Term, Index),
     entries: Vec<Entry>,
     committed: Index,
-    /// An applied entry, and the revision after it.
+    /// The index of an entry that was applied locally, and the store's revision after that entry.
     applied: (Index, i64),
 }
 
@@ -100,12 +103,13 @@ struct Comparison {
 pub struct Compared {
     /// What happens next. It is never [`RecoveryDecision::TakeEntries`].
     pub verdict: RecoveryDecision,
-    /// The end of the furthest timeline that belongs to the history of this log.
+    /// The end of the timeline that reaches the highest index, among the timelines that belong to the history
+    /// of the local log.
     pub parent: Option<Parent>,
     /// The indexes, in the slice of survivors, of those from which entries were copied.
     pub taken_from: Vec<usize>,
-    /// The index of the most advanced survivor whose writes the log still lacks, and the reason why they
-    /// cannot be copied.
+    /// The index, in the slice of survivors, of the most advanced survivor whose writes the log still lacks,
+    /// and the reason why they cannot be copied.
     pub ahead: Option<(usize, Untaken)>,
 }
 
@@ -151,7 +155,8 @@ fn may_write(entry: &Entry) -> bool {
 }
 
 impl Tail {
-    /// Reads the tail of the log of the member or replica `id`, which is committed up to `last`.
+    /// Reads the tail of the log of the member or replica `id`, which is committed up to `last`. `applied` is
+    /// the index of an applied entry, and the revision after it.
     pub fn read(id: u64, wal: &LogReader, last: (Term, Index), applied: (Index, i64)) -> Tail {
         let mut tail = Tail { id, before: last, entries: Vec::new(), committed: last.1, applied };
         // The recovery must not depend on applied entries being readable, so a failure only ends the search.
@@ -296,8 +301,9 @@ impl Tail {
     }
 }
 
-/// Finds a survivor whose cluster has continued without the local log. Returns its index in `survivors`, and
-/// copies nothing.
+/// Finds a survivor whose cluster has continued without the local log, either as a branch or with a leader.
+/// Here "successor" means such a survivor, and has nothing to do with a repair. Returns its index in
+/// `survivors`, and copies nothing.
 ///
 /// The log of a branch may no longer reach back to the common history, and its index and revision are not
 /// consistent with the local ones. But the recovery that began the branch has raised its revision far above
@@ -324,16 +330,18 @@ pub async fn find_successor(tail: &Tail, survivors: &[impl Survivor]) -> Option<
     None
 }
 
-/// Passes all entries that continue `tail` to `keep`, as far as [`decide`] demands that.
+/// Compares the local log with all survivors. If [`decide`] asks for entries to be copied, those that
+/// continue `tail` are passed to `save_batch`, and appended to `tail`.
 pub async fn compare<E>(
     tail: &mut Tail,
     survivors: &[impl Survivor],
     mut facts: RecoveryFacts,
-    mut keep: impl FnMut(Batch<'_>) -> Result<(), E>,
+    mut save_batch: impl FnMut(Batch<'_>) -> Result<(), E>,
 ) -> Result<Compared, E> {
     let mut comparisons = Vec::from_iter(std::iter::repeat_with(Comparison::default).take(survivors.len()));
     let mut taken_from = Vec::new();
-    // The entries of one survivor may close the gap to those of another.
+    // The survivors are read in several passes, because the entries of one may close the gap to those of
+    // another.
     for _ in 0..survivors.len() {
         let before = taken_from.len();
         for (at, comparison) in comparisons.iter_mut().enumerate() {
@@ -351,7 +359,11 @@ pub async fn compare<E>(
                 let known = survivor.reach().committed;
                 let shows_loss = entries.first().is_some_and(|first| first.index <= known);
                 let committed = entries.last().map_or(known, |last| last.index.min(known));
-                keep(Batch { entries: &entries, committed: committed.max(tail.committed), shows_loss })?;
+                save_batch(Batch {
+                    entries: &entries,
+                    committed: committed.max(tail.committed),
+                    shows_loss,
+                })?;
                 tail.extend(entries, known);
                 facts.has_every_write &= !shows_loss;
                 taken_from.push(at);

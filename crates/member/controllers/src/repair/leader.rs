@@ -1,5 +1,5 @@
-//! The leader's side of repairs: its flags, its periodic task, and the alarm `REPAIR_BLOCKED`.
-//! [`crate::joining`] makes the decisions.
+//! The leader's side of repairs: the check of its command-line flags, its periodic task, and the alarm
+//! `REPAIR_BLOCKED`. [`crate::joining`] makes the decisions.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ use crate::joining::{Grant, RepairError, RepairRequest};
 use crate::local::{alarmed_members, set_alarm};
 use crate::membership;
 
-/// How often the leader checks for a repair in the log, and how often while there is one.
+/// The interval at which the leader checks whether the log has an unfinished repair.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between those checks while a repair is under way.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides on the request of a damaged member.
@@ -23,13 +24,14 @@ pub(crate) async fn grant(host: &impl RepairHost, mut request: RepairRequest) ->
     let config = host.settings();
     let refusal = (!config.auto_repair && !config.auto_replace)
         .then_some("the leader was started without --auto-repair");
-    // With such a refusal, the request only raises the alarm, or continues a repair that the log already has.
+    // An `obstacle` is a reason why the member cannot be repaired now. A request with one starts no repair:
+    // it only raises the alarm, or continues a repair that the log already has.
     request.obstacle = request.obstacle.or(refusal.map(str::to_owned));
     crate::joining::grant_repair(host, &request).await
 }
 
-/// Continues the repair in the log while this member leads. It needs no flag: the cluster has decided on that
-/// repair.
+/// Continues any repair that the log records, while this member leads. This does not depend on
+/// `--auto-repair`, since the cluster has already decided on that repair.
 pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     loop {
         let is_busy = crate::joining::continue_repairs(host).await;
@@ -37,9 +39,10 @@ pub(crate) async fn continue_repairs(host: &impl RepairHost) {
     }
 }
 
-/// Raises the alarm `REPAIR_BLOCKED` for a member that has found damage on its disk, unless its repair is
-/// under way. Without `--auto-repair`, such a member requests no repair. The alarm is cleared when the member
-/// is removed, or no longer reports damage.
+/// Raises the alarm `REPAIR_BLOCKED` for a member that has found damage on its disk, unless the member is
+/// expected to repair itself (`is_expected`). A member without `--auto-repair` requests no repair, so
+/// [`grant`] never raises the alarm for it. The alarm is cleared when the member is removed, or no longer
+/// reports damage.
 pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
     if blocked(host).contains(&id) || super::is_expected(host, id).await {
         return;
@@ -53,7 +56,7 @@ pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
 }
 
 /// Transfers the leadership of a damaged member, which must neither send its state to others nor decide on
-/// its own repair. Returns true if it has done so.
+/// its own repair. Returns true if the leadership was transferred.
 pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
     if !host.raft().is_leader() {
         return false;
@@ -65,7 +68,8 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
         .is_ok()
 }
 
-/// True if a member may run etcd. A cluster version below 3.6 counts too, since the etcd member may be down.
+/// True if some member is known or suspected to run etcd. A cluster version below 3.6 is grounds for
+/// suspicion, since a member that runs etcd may be down and therefore not known as such.
 fn may_have_etcd(host: &impl RepairHost) -> bool {
     // The storage version is "3.5.0" for every cluster version below 3.6.
     host.oldest_etcd().is_some() || host.cluster().storage_version() == "3.5.0"
@@ -73,8 +77,9 @@ fn may_have_etcd(host: &impl RepairHost) -> bool {
 
 /// The number of learners that the cluster can have, including the successor of a repair.
 pub(crate) fn learner_limit(host: &impl RepairHost) -> usize {
-    // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
-    // `learner_limit()` allows one learner more than `--max-learners` with `--auto-repair`.
+    // With `--auto-repair`, `learner_limit()` allows one learner more than `--max-learners`. A member that
+    // runs etcd would refuse that extra learner when it applies the entry, and its member list would then
+    // differ from that of the others.
     if may_have_etcd(host) { host.settings().max_learners } else { host.settings().learner_limit() }
 }
 

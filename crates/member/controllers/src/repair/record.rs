@@ -19,10 +19,10 @@ pub enum RepairBlocker {
          and lists it; start it again when the other members run"
     )]
     UnknownCluster,
-    /// The cluster has this number of voters.
+    /// The cluster has too few voters for a repair. The value is their number.
     #[error("{}", crate::joining::too_few_voters(*.0))]
     TooFewVoters(usize),
-    /// The leader would refuse the request.
+    /// The member has no cluster secret, so the leader would refuse the request.
     #[error(
         "a repair in this cluster needs a peer's credential: give all members the same random ETCD_CLUSTER_SECRET"
     )]
@@ -49,7 +49,7 @@ pub enum RepairBlocker {
     Unwritable(#[from] io::Error),
 }
 
-/// The record of the member `own` among `members`, without a repair.
+/// Creates the record of the member `own`, whose cluster has `members`. The record has no last repair.
 pub(crate) fn of_member<'a>(
     cluster: u64,
     own: &apply::Member,
@@ -67,7 +67,8 @@ pub(crate) fn of_member<'a>(
     }
 }
 
-/// The request for a repair, from the process with this random number.
+/// Builds the request for a repair. `process` is this process's number, and `obstacle` is the reason, if any,
+/// why the member cannot be repaired now.
 pub fn request(record: &RepairRecord, process: u64, obstacle: Option<&RepairBlocker>) -> RepairRequest {
     RepairRequest {
         member: record.member,
@@ -79,7 +80,8 @@ pub fn request(record: &RepairRecord, process: u64, obstacle: Option<&RepairBloc
 
 /// Checks whether a repair may begin at `now`.
 pub(super) fn check(record: &RepairRecord, now: i64, has_secret: bool) -> Result<(), RepairBlocker> {
-    // A clock that was put back makes a repair later, never earlier.
+    // If the clock was set back, the last repair counts as recent for longer. So the next repair is only
+    // delayed.
     let recent = record.last.as_ref().filter(|last| now.saturating_sub(last.since) < DAY);
     // Member ID 0 means that no record was ever written. `closed` means that the cluster requires a
     // credential for repairs, which the member lacked when it wrote the record.

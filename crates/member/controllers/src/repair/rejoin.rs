@@ -14,8 +14,8 @@ use super::record::{self, LastRepair, RepairBlocker, RepairRecord, Stage};
 use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError};
 use crate::{ControllerSettings, Transport};
 
-/// How long a damaged member requests its repair before it tries to start with its data, which a quorum may
-/// need.
+/// How long a damaged member requests its repair before it tries to start with its damaged data. It does not
+/// wait longer, because the cluster may need this member for a quorum.
 const REQUEST_FOR: Duration = Duration::from_secs(5);
 
 /// The reason why a process that has found damage exits instead of restarting for a repair.
@@ -45,7 +45,7 @@ pub enum RejoinError {
 }
 
 /// Records at the time `now` that the member is damaged, so that the next start of the process requests the
-/// repair. If it fails, call [`report_refusal`].
+/// repair. If this function returns an error, pass the error to [`report_refusal`].
 pub fn begin(
     files: &impl RepairFiles,
     settings: &ControllerSettings,
@@ -150,7 +150,8 @@ pub fn is_repairing(files: &impl RepairFiles, settings: &ControllerSettings) -> 
 }
 
 /// Requests the repair, and sets the damaged data aside once it is granted. Meanwhile the caller must respond
-/// at the member's peer URLs with the condition of `process`, a random number.
+/// to the leader's check at the member's peer URLs, with the process number `process` and the fact that the
+/// member is damaged.
 ///
 /// Returns none if the repair is blocked and the data are in place: the member then starts with them, and
 /// repeats its request.
@@ -174,7 +175,8 @@ pub async fn rejoin(
     let grant = loop {
         let request = record::request(&record, process, files.check_replaceable().err().as_ref());
         match crate::joining::request_repair(record.cluster, &record.others, &request, peers).await {
-            // The log has no role for a successor that the operator has added.
+            // If the operator has added the successor, the grant does not say whether it gets a vote. The
+            // value in the record then applies.
             Ok(grant) => break Grant { gets_vote: grant.gets_vote.or(last.gets_vote), ..grant },
             Err(RepairError::Removed(reason)) => return Err(RejoinError::Removed(reason + way_out)),
             Err(RepairError::Blocked(reason)) if reason != logged => {
@@ -209,12 +211,13 @@ pub async fn wait_until_replaced(
     let is_other = |url: &&String| !settings.peer_urls.contains(url) && !record.peer_urls.contains(url);
     let named = settings.join.iter().chain(sources).chain(settings.initial_cluster.values().flatten());
     let named: Vec<String> = named.filter(is_other).cloned().collect();
-    // Only `--initial-cluster` is left to find the cluster by: see `is_replaced`.
-    let needs_place = settings.join.is_empty() && sources.is_empty();
+    // True if only `--initial-cluster` names the cluster. A new cluster must then list this machine: see
+    // `is_replaced`.
+    let must_be_listed = settings.join.is_empty() && sources.is_empty();
     loop {
         let former = join_all(record.others.iter().map(|url| crate::joining::probe(peers, url))).await;
         let named = join_all(named.iter().map(|url| crate::joining::probe(peers, url))).await;
-        if is_replaced(record.cluster, &former, &named, needs_place.then_some(&settings.peer_urls[..])) {
+        if is_replaced(record.cluster, &former, &named, must_be_listed.then_some(&settings.peer_urls[..])) {
             return;
         }
         peers.sleep(PROBE_INTERVAL).await;
@@ -223,23 +226,25 @@ pub async fn wait_until_replaced(
 
 /// True if no machine responds for `cluster`, and the machines that the flags name have continued without it.
 /// Silence alone proves nothing. `former` and `named` are the probes of the recorded peers and of the flags'
-/// addresses. With `--initial-cluster`, the other cluster must list this machine's URLs, `place`, or the
-/// machine would bootstrap the old cluster again.
-fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[String]>) -> bool {
+/// addresses. If only `--initial-cluster` names the cluster, `own_urls` has this machine's peer URLs, and the
+/// new cluster must list one of them. Otherwise the machine would bootstrap the old cluster again.
+fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], own_urls: Option<&[String]>) -> bool {
     let is_alive = former
         .iter()
         .chain(named)
         .filter_map(Probe::member)
         .any(|cluster_info| cluster_info.cluster_id == cluster);
-    let is_successor = |probe: &Probe| match probe {
-        Probe::Member(cluster_info) => place.is_none_or(|own| {
+    let shows_new_cluster = |probe: &Probe| match probe {
+        Probe::Member(cluster_info) => own_urls.is_none_or(|own| {
             cluster_info.members.iter().flat_map(|one| &one.peer_urls).any(|url| own.contains(url))
         }),
-        Probe::FormerMember(_) => place.is_none(),
+        // A replica that was a member until its cluster moved to other machines.
+        Probe::FormerMember(_) => own_urls.is_none(),
         Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) => false,
     };
+    // An applicant is a machine without data.
     let are_all_empty = !named.is_empty() && named.iter().all(|probe| matches!(probe, Probe::Applicant(_)));
-    !is_alive && (are_all_empty || named.iter().any(is_successor))
+    !is_alive && (are_all_empty || named.iter().any(shows_new_cluster))
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@
 //!                                                                  raft gets the result
 //! ```
 //!
-//! During a transfer, Raft may request another snapshot: the receiver has the present one, and the log no
-//! longer continues from it. That request is ignored. Raft gets the result of the present transfer, and
-//! repeats its request if necessary.
+//! Raft may request another snapshot for a member before the present transfer has ended. That happens if the
+//! member already has the present snapshot, but the leader's log no longer has the entries that follow it.
+//! Such a request is ignored. Raft gets the result of the present transfer, and repeats its request if
+//! necessary.
 //!
-//! Each attempt reads the whole state, which clients notice. So a member that cannot store a snapshot,
+//! Each attempt reads the whole state, which slows clients down. So a member that cannot store a snapshot,
 //! perhaps because its disk is full, is not sent the next one at once. After two failures in a row, the
 //! leader waits for half of the time since the first failure, up to a minute, and at least for as long as the
 //! last attempt took.
@@ -23,13 +24,15 @@ use raft::{Index, NodeId};
 /// The most members that are sent a snapshot at the same time. Raft repeats its requests for the others.
 const MAX_TRANSFERS: usize = 4;
 
-/// The time that a snapshot is kept for raft, which sends it at once if it still needs it.
+/// How long a taken snapshot waits for Raft to send it. If Raft still needs the snapshot, it sends it at
+/// once.
 const KEEP_UNSENT: Duration = Duration::from_secs(10);
 
 /// The most that a series of failures delays an attempt.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// A series of failures is over if Raft requests no snapshot for this long, as for a member that is down.
+/// A series of failures is over if no attempt begins within this time after the backoff has ended. That
+/// happens if the member is down, because Raft then requests no snapshot for it.
 const SERIES_GAP: Duration = Duration::from_secs(5);
 
 /// The snapshots for other members. `State` is a view of the store, which costs disk space until it is

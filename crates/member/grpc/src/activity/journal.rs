@@ -30,7 +30,7 @@ const LARGE_RESPONSE: usize = 1 << 20;
 /// One in this many calls is sampled, to find the client that sends the most.
 const SAMPLE_STEP: u64 = 256;
 
-/// The bytes of a user, a user agent or an error that are kept.
+/// The length in bytes to which a user name, a user agent or an error message is truncated.
 const TEXT_BYTES: usize = 200;
 
 /// A finished call whose duration was measured.
@@ -54,16 +54,19 @@ pub(crate) struct Journal {
     slow_requests: u64,
     /// The time in each stage, summed over the slow requests.
     stages: StageTimes,
+    /// The slowest calls. Whenever the list reaches twice [`SLOWEST_PER_SLICE`] calls, its faster half is
+    /// dropped.
     slowest: Vec<TimedRequest>,
-    /// Once `slowest` is full: the time that a call must exceed to enter it.
+    /// The duration that a call must exceed to enter `slowest`: that of the fastest call which remained when
+    /// the list was last halved.
     least_of_slowest: Duration,
     /// The groups, each with a hash of what its requests have in common.
     groups: Vec<(u64, RequestGroup)>,
 }
 
 impl Journal {
-    /// Records a finished call. `frequent` is one of its operations whose key has just been used another
-    /// [`HOT_KEY_STEP`] times, if there is one.
+    /// Records a finished call. A frequently used key is reported once per [`HOT_KEY_STEP`] uses. If this
+    /// call completes such a step for a key, `frequent` is the call's operation on that key.
     #[inline]
     pub(crate) fn add(&mut self, call: &EndedCall<'_>, frequent: Option<&KeyOperation>) {
         self.requests += 1;
@@ -94,8 +97,9 @@ impl Journal {
         let is_list = |one: &&KeyOperation| one.kind == OperationKind::Range && !one.range_end.is_empty();
         // The call's duration without the time in which it waited for the client to read.
         let busy = call.took.saturating_sub(call.details.times.client);
-        // A large response counts only if it was read, because one that the client never reads costs almost
-        // nothing.
+        // A large response counts only if the client has read it, because an unread response costs almost
+        // nothing. A call that has failed or was canceled counts as read if it was busy for over a tenth of
+        // its duration.
         let was_read = call.code == Code::Ok || busy > call.took / 10;
         if call.bytes() >= LARGE_RESPONSE
             && was_read
@@ -144,9 +148,9 @@ impl Journal {
         }
     }
 
-    /// Adds `requests` requests like `call` to their group. If the reason already has many groups, a new
-    /// group is left out, since a group with many requests has probably got its first one before the limit
-    /// was reached.
+    /// Adds `requests` requests like `call` to their group. If that group does not exist and the reason has
+    /// reached its limit of groups, the requests are not recorded. Little is lost, since a group with many
+    /// requests has probably begun before the limit was reached.
     fn add_to_group(
         &mut self,
         reason: Reason,

@@ -38,6 +38,7 @@ impl StageTimes {
         // A write waits for its turn and for the disk before it is proposed, so `before_quorum` includes
         // those waits. A read waits for them after its read round.
         let before_quorum = admitted.saturating_sub(began);
+        // `times.turn` is the wait for memory or for a turn.
         let waiting = take(match times.has_proposed {
             true => before_quorum.saturating_sub(disk).max(times.turn),
             false => before_quorum + times.turn,
@@ -77,7 +78,7 @@ impl StageTimes {
     }
 }
 
-/// Whether the calls of a method spend their time on local work, for which they report no steps. That time
+/// Whether the calls of a method spend their time on local work that [`CallTimes`] does not record. That time
 /// counts as reading.
 fn works_by_itself(method: Method) -> bool {
     use Method::{Authenticate, Defragment, Hash, HashKV, RangeStream};

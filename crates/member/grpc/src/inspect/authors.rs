@@ -1,4 +1,5 @@
-//! Finds the clients behind revisions and leases, at the member or replica that served each of them.
+//! Finds *authors*: the client that wrote a revision or was granted a lease. Only the member or replica that
+//! served the client knows the author, so other processes are queried too.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +43,8 @@ impl<'a> Search<'a> {
             if self.replicas.is_none() {
                 let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));
                 let replicas = cluster::replicas(self.member, self.call, sources).await;
-                // Silent replicas are not queried: one that is gone stays listed for a day, and would delay
-                // each call.
+                // A replica is *silent* if it has stopped reporting to its source. Silent replicas are not
+                // queried, because a replica that is gone stays listed for a day, and would delay each call.
                 let silent = replicas.iter().filter(|one| one.is_silent);
                 self.failures.extend(silent.map(|one| (one.id, format!("{}: not reporting", one.name))));
                 self.replicas = Some(replicas);
@@ -54,8 +55,8 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// The processes that could not be queried, each as `name: reason`. Empty if the last lookup did not need
-    /// them.
+    /// The processes that could not be queried, each as `name: reason`. Empty if the last lookup has found
+    /// all clients anyway.
     pub(super) fn unreachable(self) -> Vec<String> {
         let cluster = self.member.cluster();
         // A learner's failure is not reported, because a learner serves no writes.

@@ -18,7 +18,7 @@ use tonic::Status;
 use super::{LIMIT, read_on_worker, ttls};
 use crate::status;
 
-/// How many bytes of its value an entry contains.
+/// The most bytes of a key's value that a [`BrowseEntry`] contains.
 const VALUE_PREFIX_BYTES: usize = 256;
 
 /// A page ends once this many bytes of values were read for it. Only one value is in memory at a time.
@@ -66,6 +66,8 @@ pub(crate) async fn browse(
     Ok(response)
 }
 
+/// One page of the folders and keys below the request's prefix or, if the request has a `text`, of the
+/// results of a search for that text.
 fn page(
     member: &Member,
     request: BrowseRequest,
@@ -98,7 +100,7 @@ fn page(
     };
     // The bytes of the values that were read for this page.
     let mut read = 0;
-    // Each part is a folder or a key.
+    // The store calls each listed folder or key a part. This is unrelated to the parts of a long response.
     for part in found.parts {
         if read >= MAX_VALUE_BYTES {
             response.next = part.name;

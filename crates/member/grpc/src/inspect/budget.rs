@@ -7,7 +7,7 @@ use admission::{Mode, Resource};
 use api::cairnpb::{BudgetClient, MemoryBudget};
 use server::Member;
 
-/// The most connections in a report.
+/// The most clients in a report. A client is an address with a user.
 const CLIENTS: usize = 10;
 
 /// Waiting requests are reported as a problem only if there are at least this many. A few requests wait
@@ -31,6 +31,7 @@ pub(super) fn of(member: &Member) -> MemoryBudget {
         limit: signed(memory.limit().unwrap_or(0)),
         // The budget's mark is the memory use above which memory counts as short.
         capacity: signed(budget.mark()),
+        // The number of responses that were canceled because their clients did not read.
         canceled: signed(memory.stalled_readers()),
         ..MemoryBudget::default()
     };

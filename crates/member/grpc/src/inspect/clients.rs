@@ -22,7 +22,8 @@ pub(crate) async fn clients(
     let own_request = request.clone();
     let mut all = server::report(member, move |member| of(member, &observers, &own_request)).await;
     if request.whole_cluster {
-        // `all` is emptied, because the gathered reports include this process's own.
+        // This process's report is moved out of `all`. It comes back among the gathered reports, and must not
+        // be added twice.
         let own = std::mem::take(&mut all);
         let Gathered { reports, missing } =
             cluster::gather_reports(member, call, CLIENTS, &request, own).await;
@@ -34,7 +35,8 @@ pub(crate) async fn clients(
 
 /// The connections of this process. It visits every watch, so do not call it on a shard.
 pub(super) fn of(member: &Member, observers: &Observers, request: &ClientsRequest) -> ClientsResponse {
-    // The update also marks the clients that do not read their responses, which the descriptions below show.
+    // Updating the load history also marks the clients that do not read their responses. `describe` reports
+    // that mark below.
     observers.history.update(member, &observers.load);
     let range = KeyRange::prefix(&request.prefix);
     let limit = request.connection_limit();

@@ -24,23 +24,24 @@ use super::{clients, overview, settings, top};
 use crate::load::Load;
 use crate::record::Observers;
 
-/// The kinds of reports. A request to a peer is this byte, and then the kind's request message.
+/// The kinds of reports. A request to a peer consists of one of these bytes, followed by that kind's request
+/// message.
 const OVERVIEW: u8 = 1;
 const TOP: u8 = 2;
 pub(super) const SETTINGS: u8 = 3;
 pub(super) const SLOW: u8 = 4;
 pub(super) const CLIENTS: u8 = 5;
 
-/// The least row limit of each member's report for `cairn top`. It exceeds the usual limit, so that the sums
-/// are more exact.
+/// For `cairn top`, each member is asked for at least this many rows. That is more than a client usually
+/// requests, so that fewer rows are missing from the sums over all members.
 const ROWS_PER_MEMBER: u32 = 1_000;
 
 /// The round trips of a report on a new connection, including the TCP and TLS handshakes and the proof of the
 /// cluster secret.
 const ROUND_TRIPS: u32 = 6;
 
-/// The round-trip time that is assumed to or from a replica, where none is measured. It is that between two
-/// continents.
+/// The round-trip time that is assumed to or from a replica, where none is measured. The value is typical of
+/// a link between two continents.
 const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(250);
 
 /// Makes the member respond to the requests of this module.
@@ -247,13 +248,16 @@ pub(super) async fn top_of_all(
 fn add_up(reports: &[TopResponse], limit: usize) -> TopResponse {
     let seconds = reports.iter().map(|report| report.seconds).fold(0.0, f64::max);
     let mut total = TopRow::default();
-    // A row's `error` is the number of calls that it may lack. It is first summed relative to the error of an
-    // unlisted name, which is added to all rows at the end.
+    // A row's `error` is the number of calls that its counts may lack. A report adds the row's own error if
+    // it has that row, and otherwise adds `unlisted`. To compute this in one pass, the loop adds
+    // `error - unlisted` to each row that a report has, and sums `unlisted` in `total.error`. That sum is
+    // added to every row at the end.
     let mut rows: BTreeMap<(&str, &[u8]), TopRow> = BTreeMap::new();
     for report in reports {
         let scale = if report.seconds > 0.0 { seconds / report.seconds } else { 1.0 };
         let own_total = report.total.clone().unwrap_or_default();
-        // If the report is full, a name that it omits may have had as many calls as its last row.
+        // If the report has `limit` rows, it may have been truncated. A name that it omits may have had as
+        // many calls as its last row.
         let cut_off = report.rows.get(limit - 1).map_or(0, calls);
         // The most calls that a name without a row in this report may have had.
         let unlisted = own_total.error.saturating_add(cut_off);

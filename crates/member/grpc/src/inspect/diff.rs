@@ -26,6 +26,7 @@ pub(crate) async fn diff(
     call: &Call,
     request: DiffRequest,
 ) -> Result<RpcOutput, Status> {
+    // The caller needs the role `root`. A `LongCall` can repeat that check while the stream lasts.
     let caller = LongCall::of(&**member, call, Right::Root).map_err(status::of)?;
     if request.key.is_empty() {
         return Err(status::etcd(Etcd::EmptyKey));
@@ -69,6 +70,7 @@ struct DiffStream {
 }
 
 impl DiffStream {
+    /// Reserves memory, and returns the next response as a gRPC frame that holds the reservation.
     async fn part(&mut self, query: DifferencesQuery) -> Result<Bytes, Status> {
         let permit = self.flow.reserve(Resource::Parts, RESPONSE_MEMORY, 0).await?;
         self.flow = self.flow.clone().started();
@@ -95,6 +97,7 @@ impl DiffStream {
             from_revision: query.from,
             to_revision: query.to,
         };
+        // `found.next` is the key at which the next response begins, if any keys remain.
         let range = |from| KeyRange::from_request(&from, &self.range_end);
         self.next = found.next.map(|from| DifferencesQuery { range: range(from), ..query });
         Ok(response)

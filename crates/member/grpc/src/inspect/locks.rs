@@ -15,17 +15,18 @@ use service::Call;
 use super::authors::Search;
 use super::ttls;
 
-/// The most sessions that are gathered.
+/// The most sessions that one request collects, over all its locks.
 const MAX_SESSIONS: usize = 100_000;
 
-/// The most bytes of values that are read.
+/// Once a request has read this many bytes of values, it leaves the remaining values empty.
 const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The most authors that are looked up.
+/// The most sessions whose *author*, the client behind the session's key, is looked up.
 const MAX_AUTHORS: usize = 1_000;
 
-/// Fills in the client of each key: the client that created the key, or else the one that renews its lease.
-/// Holders are looked up before waiters. Returns the processes that could not be queried.
+/// Fills in the author of each key: the client that created the key or, if that client is unknown, the one
+/// that renews the key's lease. The first of a lock's `waiters` is its holder, and holders are looked up
+/// before all others. Returns the processes that could not be queried.
 pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]) -> Vec<String> {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
@@ -42,11 +43,11 @@ pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]
     search.unreachable()
 }
 
-/// Fills in the remaining TTLs, which only the leader knows. Those of holders are requested first.
+/// Fills in the remaining TTLs, which only the leader knows. The TTLs of lock holders are requested first.
 pub(super) async fn add_leaders_ttls(member: &Arc<Member>, call: &Call, locks: &mut [Lock]) {
     let waiters = locks.iter().flat_map(|lock| lock.waiters.iter().enumerate());
     let mut unknown: Vec<(bool, i64)> = waiters
-        // A negative TTL is unknown on this member.
+        // A negative value means that this member does not know the TTL.
         .filter(|(_, waiter)| waiter.ttl < 0)
         .map(|(place, waiter)| (place > 0, waiter.lease))
         .collect();
@@ -90,13 +91,14 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
     Ok(LocksResponse { header: Some(member.header(revision)), locks, more, unreachable: Vec::new() })
 }
 
-/// The revision at which the key that was created at `created` became the oldest below `name`, found by
-/// binary search. Returns None if that revision is compacted.
+/// The revision at which the holder acquired the lock `name`, found by binary search. The holder's key was
+/// created at revision `created`, and acquired the lock when it became the oldest key below `name`. Returns
+/// None if that revision is compacted.
 fn acquired_at(store: &Store, name: &[u8], created: i64, current: i64) -> Option<i64> {
     let range = KeyRange::prefix(&Bytes::from([name, b"/"].concat()));
     // Whether no older key exists at `revision`. None if that revision cannot be read.
     let holds = |revision| store.all_keys(&range, revision, |key| key.create_revision >= created).ok();
-    // The search keeps a revision at which the key still waits, and one at which it holds the lock.
+    // During the search, the key still waits at revision `waiting`, and holds the lock at revision `holding`.
     let mut waiting = created.max(store.compact_revision());
     let mut holding = current + 1;
     if holds(waiting)? {
@@ -123,7 +125,7 @@ fn waiter(member: &Member, key: Bytes, info: &KeyInfo, left: &mut usize) -> Resu
         value = found.records.first().map(|record| record.decode().value).unwrap_or_default();
         *left = left.saturating_sub(value.len());
     }
-    let ttl = ttl.map_or(ttls::UNKNOWN, |left| left.remaining);
+    let ttl = ttl.map_or(ttls::UNKNOWN, |ttl| ttl.remaining);
     let KeyInfo { lease, create_revision, .. } = *info;
     let time = member.time_index().written(create_revision).unwrap_or(0);
     Ok(Waiter { key, lease, ttl, create_revision, value, time, author: None })

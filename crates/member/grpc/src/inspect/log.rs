@@ -1,5 +1,6 @@
-//! The `Log` RPC: the entries of [`change_log`], with the times and the authors that members and replicas
-//! remember.
+//! The `Log` RPC, which lists who changed what, with one *entry* for each revision. [`change_log`] reads the
+//! entries from the store. This file adds the time of each entry and its *author*, the client that wrote it,
+//! as far as members and replicas remember them.
 
 use std::sync::Arc;
 
@@ -42,12 +43,14 @@ pub(crate) async fn log(
     let mut response = read_on_worker(&flow, read).await?.map_err(status::store)?;
     for entry in &mut response.entries {
         entry.time = member.time_index().written(entry.revision).unwrap_or(0);
+        // If the revocation or the expiry of a lease has created this revision, the entry names that lease.
         if let Some(end) = member.authors.lease_end(entry.revision) {
             (entry.lease, entry.lease_expired) = (end.lease, end.has_expired);
         }
     }
     let by_clients = response.entries.iter().filter(|entry| !entry.lease_expired);
     let revisions: Vec<i64> = by_clients.map(|entry| entry.revision).collect();
+    // Only the process that served a write knows its author, so the search queries the other processes too.
     let mut search = Search::new(member, call);
     let mut authors = search.find(&AuthorQuery::writers(member, revisions)).await;
     for entry in &mut response.entries {

@@ -26,6 +26,7 @@ pub fn scrape(member: &Member, caller: api::access::Caller) -> Vec<u8> {
 /// Updates the problems that this replica reports to its source.
 pub(crate) fn examine_replica(member: &Member) {
     let overview = figures(member, false);
+    // The number of entries of `--client-crl-file` that are in use.
     let revoked = overview.certificates.as_ref().and_then(|all| all.revoked);
     server::standby::report(member, problems::of_replica(member, &overview), revoked);
 }
@@ -55,6 +56,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
         name: member.config().duties.name.clone(),
         cairn_version: env!("CARGO_PKG_VERSION").to_owned(),
         etcd_version: ETCD_VERSION.to_owned(),
+        // `member.now()` is the time for which the member has run.
         started: signed(now.saturating_sub(member.now()).as_secs()),
         leader: raft.leader(),
         is_learner: member.is_learner(),
@@ -68,6 +70,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
         compact_revision: store.compact_revision().max(0),
         watchers: member.metrics().watchers.get(),
         connections: member.metrics().client_connections.get(),
+        // The type `None` selects the alarms of all types.
         alarms: member.alarms().get(AlarmType::None.into()).collect(),
         backup: backup(member),
         peers: peers(member, with_progress),

@@ -48,16 +48,18 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     for check in [availability, standby, storage, authentication, credentials, process, history] {
         check(member, overview, &mut found);
     }
-    // Older backups whose data this cluster lacks. `is_own` means that they are known to be this cluster's.
+    // `unrestored` reports that the cluster has started empty, although there are older backups. `is_own`
+    // means that those backups are known to be this cluster's.
     if let Some(older) = member.scheduled_backups.unrestored() {
         found.add(if older.is_own { Kind::BackupNotRestored } else { Kind::OlderBackups }, Some(older.text));
     }
-    // The forecast is the reason why `--restore-if-empty` would not bring the cluster back.
+    // `forecast` returns a warning if `--restore-if-empty` would not bring the cluster back.
     found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
     if let Some(other) = controllers::RepairHost::repairs(member).other_member_list() {
-        // While the member lists differ, the member that differs from the rest may be the correct one.
-        // Replacing it is unsafe, so that advice is withdrawn from the other problems.
+        // While the member lists differ, a member whose data differ from the rest may be the correct one.
+        // Replacing a member is then unsafe, so the advice to do so is removed from the problems found so
+        // far.
         problems::advise_no_replacement(&mut found.0);
         let fact = format!(
             "Member {other} and this member have different member lists, so they may disagree about the quorum."
@@ -139,6 +141,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
                       compressed, set --compression zstd again.";
         found.add(Kind::StillCompressed, [format!("{what} {remedy}")]);
     }
+    // The size of the copy that a defragmentation would write. A quarter is added below as a margin.
     let copy = member.backend().file().copy_bytes();
     if let Some((directory, free)) = server::disks_free(member).find(|(_, free)| *free < NEARLY_FULL) {
         let fact = format!("The disk has {} left for --{directory}-dir.", binary_size(free));
@@ -180,6 +183,7 @@ fn credentials(member: &Member, _: &OverviewResponse, found: &mut Problems) {
 }
 
 fn process(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
+    // `waits` reports background work that keeps failing or is blocked, and recent panics.
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
         let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits fewer \
@@ -214,15 +218,17 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Problems) {
             .extend(about_tenant(tenant).map(|text| Kind::TenantNearlyFull.with(text).about(&tenant.name)));
     }
     let cluster = member.cluster();
-    // Each enclosing tenant is reported only once.
+    // In an overlap, the `outer` tenant's prefix encloses another tenant's. Each outer tenant is reported
+    // only once.
     let mut named = std::collections::BTreeSet::new();
     for overlap in cluster.tenancy.tenants().overlaps().filter(|overlap| named.insert(&overlap.outer.name)) {
         let user = &overlap.outer.user;
         let command = overlap.command();
         let problem =
             Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
-        // The command is only in the text. `cairn status` and the console would add their own `--user` to a
-        // problem's command, and this command would read that as the tenant's user.
+        // The command is put in the text, and not set with `run`. `cairn status` and the console add their
+        // own `--user` to a command that is set with `run`, and this command would take that flag for the
+        // tenant's user.
         let step = format!("Run `{command}`, after moving any of its keys that lie outside that prefix.");
         found.0.push(problem.instead(step).about(&overlap.outer.name));
     }
@@ -322,8 +328,8 @@ fn about_consistency(member: &Member) -> Vec<Problem> {
     consistency_status.differing.iter().map(about).collect()
 }
 
-/// The problem for the member `id`, whose data have diverged from the majority's. Removing it loses nothing,
-/// but would prevent its automatic repair, so the advice depends on `--auto-repair`.
+/// The problem for the member `id`, whose data have diverged from the majority's. Removing that member loses
+/// nothing, but would prevent its automatic repair, so the advice depends on `--auto-repair`.
 fn about_diverged_member(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
     // The command that removes the member, in backticks.

@@ -37,7 +37,8 @@ pub(crate) async fn render(
     let floor = reader.floor(member).unwrap_or(-1);
     let flow = service::flow::Flow::of(member, call, &key);
     let rendered = read_on_worker(&flow, move || {
-        // The query returns the versions below `before`, the newest first. 0 means no bound.
+        // The query returns the versions below `before`, the newest first. 0 means no bound. The bound
+        // includes the floor, to reveal whether the requested version was replaced at or below the floor.
         let before = if revision > 0 { revision.max(floor) + 1 } else { 0 };
         let limit = 1 + usize::from(with_previous);
         let found = store.versions(&VersionsQuery { key: &key, before, limit, records: Some(usize::MAX) })?;
@@ -54,7 +55,8 @@ pub(crate) async fn render(
             version.and_then(|version| version.record.as_ref()).map(|record| record.decode().value)
         };
         let show = Show { secrets: show_secrets, managed_fields: show_managed_fields };
-        // Version 1 is the previous one, and version 0 the requested one.
+        // The versions are sorted newest first, so `value(0)` is the requested value, and `value(1)` the
+        // previous one.
         Ok(kubernetes::render_pair(&value(1).unwrap_or_default(), &value(0).unwrap_or_default(), show))
     });
     let rendered = rendered.await?.map_err(status::store)?;

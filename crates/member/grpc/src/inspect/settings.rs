@@ -7,8 +7,8 @@ use tonic::Status;
 
 use super::cluster::{self, SETTINGS};
 
-/// The flags that are not shown on a replica. It uses them only after its promotion, and has other defaults
-/// for them.
+/// The flags that are not shown on a replica. A replica uses them only after its promotion, and its defaults
+/// for them differ from a member's.
 const MEMBER_ONLY_FLAGS: [&str; 2] = ["auto-promote", "auto-replace"];
 
 pub(crate) async fn settings(
@@ -42,7 +42,8 @@ pub(super) fn of(member: &Member) -> SettingsResponse {
             "name" => duties.name.clone(),
             "data-dir" => config.data_dir.display().to_string(),
             "wal-dir" => config.wal_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default(),
-            // `shown` hides a value that contains a secret.
+            // `shown` hides a value that contains a secret. Its first argument, the flag's name, is empty, so
+            // only the value decides.
             "advertise-client-urls" => api::secrets::shown("", &duties.client_urls.join(",")).to_owned(),
             "initial-advertise-peer-urls" => api::secrets::shown("", &duties.peer_urls.join(",")).to_owned(),
             "auto-promote" => duties.auto_promote.to_string(),

@@ -15,6 +15,7 @@ pub(crate) async fn change_tenant(
     request: ChangeTenantRequest,
 ) -> Result<ChangeTenantResponse, Status> {
     let name = request.name.clone();
+    // Describes the request for the logs, with at most 64 characters of the name.
     call.record(|details| {
         details.request = format!("change_tenant:<name:{name:.64} remove:{}>", request.remove)
     });

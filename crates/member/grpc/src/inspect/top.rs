@@ -41,8 +41,8 @@ pub(super) fn limit(request: &TopRequest) -> usize {
     if request.limit == 0 { ROWS } else { request.limit as usize }
 }
 
-/// Converts a row to its message. `error` is the most calls that the counts may lack, since they are
-/// approximate.
+/// Converts a row to its message. The counts are approximate, and `error` is the maximum number of calls that
+/// they may have missed.
 fn row(name: String, Row { counts, error }: Row) -> TopRow {
     TopRow {
         name,

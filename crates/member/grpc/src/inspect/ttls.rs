@@ -26,7 +26,8 @@ pub(super) async fn of(member: &Arc<Member>, call: &Call, leases: Vec<i64>) -> H
         let left = member.lessor().lock().time_to_live(LeaseId(id), member.now());
         let ttl = left.map_or(UNKNOWN, |left| left.remaining);
         let is_new = ttls.insert(id, ttl).is_none();
-        // The remaining time is negative on a member that does not lead, so it is requested from the leader.
+        // The lookup fails if this member does not lead or lacks the lease. `ttl` is then `UNKNOWN`, and is
+        // requested from the leader.
         if is_new && ttl < 0 {
             unknown.push(id);
         }

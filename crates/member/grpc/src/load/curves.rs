@@ -24,8 +24,9 @@ pub(crate) struct Point {
 #[derive(Default)]
 pub(super) struct Curves {
     points: VecDeque<Point>,
+    /// The call durations that have been recorded for the next point.
     times: Times,
-    /// The counts and the length of the next point's first slice, once that has ended.
+    /// The counts and the duration of the next point's first slice. `None` until that slice has ended.
     first: Option<(Counts, Duration)>,
 }
 
@@ -37,14 +38,13 @@ impl Curves {
         }
     }
 
-    /// Ends a slice. Every second slice completes a point.
+    /// Ends a slice, which had these `counts` and lasted for `took`. Every other slice completes a point.
     pub(super) fn end_step(&mut self, mut counts: Counts, mut took: Duration, time: i64, db_size: u64) {
-        // The counts and the duration of the point's first slice.
-        let Some((before, first_duration)) = self.first.take() else {
+        let Some((first_counts, first_duration)) = self.first.take() else {
             self.first = Some((counts, took));
             return;
         };
-        counts += before;
+        counts += first_counts;
         took += first_duration;
         if self.points.len() == POINTS {
             self.points.pop_front();
@@ -84,7 +84,8 @@ impl Times {
     }
 
     fn bucket(micros: u64) -> usize {
-        // `power` is the logarithm of the bucket's width. Durations below 16 have buckets of width 1.
+        // The bucket is 2 to the `power` microseconds wide. Durations below 16 microseconds have buckets of
+        // width 1.
         let power = (micros | 8).ilog2() - 3;
         power as usize * 8 + (micros >> power) as usize
     }

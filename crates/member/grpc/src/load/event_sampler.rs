@@ -1,4 +1,4 @@
-//! Samples the watch events that `cairn top` counts under their own keys.
+//! Samples watch events, so that `cairn top` can estimate the number of events for each key.
 //!
 //! One write can become an event for each of many thousand watchers, and finding an event's key costs a tenth
 //! as much as sending the event. So in each *slice* (the five seconds for which the load is counted), a
@@ -9,7 +9,7 @@ use std::cell::Cell;
 /// How many events at the beginning of a slice are all counted.
 const EXACT_EVENTS: u32 = 64;
 
-/// The mean distance between two samples grows by one event after every this many samples.
+/// The number of samples after which the mean gap between two samples grows by one event.
 const SAMPLES_PER_STEP: u32 = 4;
 
 #[derive(Clone, Copy)]
@@ -40,7 +40,8 @@ pub(super) fn sample(slice: usize, mut events: usize, mut count: impl FnMut(usiz
         count(sampler.gap, sampler.weight);
         events -= sampler.gap + 1;
         sampler.samples += 1;
-        // The gaps vary, so that they do not fall in step with a cycle of keys.
+        // The gaps are pseudo-random. If the keys repeat in a cycle, a fixed gap could sample the same key
+        // every time.
         let random =
             u64::from(sampler.samples.wrapping_mul(0x9e37_79b9).rotate_left(13).wrapping_mul(0x85eb_ca6b));
         let mean_gap = u64::from(sampler.samples.saturating_sub(EXACT_EVENTS) / SAMPLES_PER_STEP);

@@ -7,7 +7,8 @@
 //! Hence:
 //!
 //! - a name with more than N / 1,000 calls has a row;
-//! - the calls of a row have all happened, and at most N / 1,000 are missing, as its error states.
+//! - a row never counts too many calls, and misses at most N / 1,000; [`Row::error`] is the bound for that
+//!   row.
 
 use super::{Counts, HashMap};
 
@@ -26,7 +27,7 @@ pub(crate) struct Row {
 pub(super) struct Heaviest {
     /// The rows, each with its credit.
     rows: HashMap<Box<[u8]>, (Row, u64)>,
-    /// The calls that a name without a row may have had.
+    /// The most calls that a name without a row can have had.
     missed: u64,
 }
 
@@ -68,8 +69,9 @@ pub(super) fn merged(all: &[&Heaviest]) -> (Vec<(Vec<u8>, Row)>, u64) {
     let mut rows: HashMap<&[u8], Row> = HashMap::default();
     for one in all {
         for (name, (row, _)) in &one.rows {
-            // The error starts as if the name had no row in any table. Each row that is found replaces its
-            // table's share by its own error.
+            // The merged error starts as the sum of all tables' `missed`, as if the name had no row in any
+            // table. For each table that has a row for the name, that row's error replaces the table's
+            // `missed` in the sum.
             let merged = rows.entry(name).or_insert(Row { error: missed, ..Row::default() });
             merged.counts += row.counts;
             merged.error -= one.missed - row.error;

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use api::Method;
 
-/// The bytes of a user, a user agent or a folder that are counted. Longer names with the same beginning count
-/// as one.
+/// The length to which a user name, a user agent or a folder is truncated. Names that differ only after this
+/// many bytes share an entry.
 const NAME_BYTES: usize = 128;
 
 /// The client of a call, and its method.
@@ -21,7 +21,7 @@ pub(crate) struct Who<'a> {
     pub(crate) user: &'a str,
 }
 
-/// The names by which calls are added up.
+/// The property by which `cairn top` groups and sums calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
     Folder,
@@ -63,7 +63,8 @@ pub(crate) fn has_no_subfolders(folder: &[u8]) -> bool {
     slashes == if folder.first() == Some(&b'/') { 3 } else { 2 }
 }
 
-/// The folder of a key directly below `prefix`, or else `prefix` itself. The key begins with that prefix.
+/// The direct subfolder of `prefix` that contains `key`, or `prefix` itself if the key is in no subfolder.
+/// The key must begin with `prefix`.
 pub(super) fn folder_below<'a>(prefix: &[u8], key: &'a [u8]) -> &'a [u8] {
     let mut rest = key[prefix.len()..].iter().take(NAME_BYTES);
     &key[..prefix.len() + rest.position(|byte| *byte == b'/').map_or(0, |at| at + 1)]
@@ -76,8 +77,8 @@ pub(super) struct Scope(pub(super) u8);
 impl Scope {
     /// The entry counts in all sums.
     pub(super) const ALL: Scope = Scope(0);
-    /// The entry counts only in the sums by folder. Its watch events reach the other sums through an entry
-    /// without a folder.
+    /// The entry counts only in the sums by folder. It holds watch events that an entry without a folder
+    /// already counts for the other sums.
     pub(super) const FOLDERS: Scope = Scope(1);
     /// This scope and each higher one belongs to one prefix for which `cairn top` was requested, and counts
     /// only in that prefix's sums.
@@ -130,7 +131,8 @@ impl Unpacked<'_> {
     }
 }
 
-/// The human-readable name of a row.
+/// The label of a row in `cairn top`. `name` is the value of the property `by`, for a method or a client in
+/// the packed form of [`Unpacked`].
 pub(crate) fn shown(by: By, name: &[u8]) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match (by, name) {

@@ -4,7 +4,7 @@
 //! | frame | bytes |
 //! |---|---|
 //! | heartbeat | `00` |
-//! | entries that continue | `01`, count, for each its length and a `raftpb.Entry`, commit index |
+//! | an append that continues the previous one | `01`, count, for each its length and a `raftpb.Entry`, commit index |
 //! | any append | `02`, length, a `raftpb.Message` |
 //!
 //! Numbers are eight bytes, big-endian. Both sides keep the position (term, index) where the last append
@@ -35,8 +35,8 @@ pub(crate) struct AppendEncoder {
 }
 
 impl AppendEncoder {
-    /// Encodes a message. Only appends belong on such a stream, and any other message would be sent as a full
-    /// `02` frame.
+    /// Encodes an append: as a `01` frame if it continues the previous one, and otherwise as a `02` frame.
+    /// Other messages do not belong on this stream, but would get a `02` frame too.
     pub(crate) fn put(&mut self, out: &mut BytesMut, message: &Message) {
         match &message.body {
             Body::Append { prev_index, prev_term, entries, commit }
@@ -173,7 +173,8 @@ impl AppendDecoder {
             let length = frame.get_u64() as usize;
             let entry = Entry::decode(&frame.split_to(length)).map_err(Broken::Frame)?;
             self.index = self.index.next();
-            // Both sides count the entries. If the sender's count differs, the position is lost.
+            // Both sides advance the position by one for each entry. An entry with another index or term
+            // shows that their positions no longer agree.
             if entry.index != self.index || entry.term != term {
                 return Err(senseless("an entry has an unexpected index or term"));
             }

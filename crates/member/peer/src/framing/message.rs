@@ -1,4 +1,5 @@
-//! `message` streams, and the head of a snapshot: 8 bytes of big-endian length, a `raftpb.Message`.
+//! The frames of `message` streams: a big-endian length of 8 bytes, followed by a `raftpb.Message`. The body
+//! of a snapshot request begins with such a frame too.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use raft::Message;
@@ -6,7 +7,7 @@ use raft::codec::DecodeError;
 
 use super::{Broken, MAX_FRAME, Received, Scan, number_at, put_message};
 
-/// Appends a message and its length.
+/// Appends a frame to `out`: the message's length, and then the message.
 pub(crate) fn put_framed(out: &mut BytesMut, message: &Message) {
     let at = out.len();
     out.put_u64(0);

@@ -85,7 +85,8 @@ pub(crate) enum Received {
     Message(Message),
     /// A heartbeat of an idle stream.
     Heartbeat,
-    /// A message that is refused. The frames after it are still valid.
+    /// A well-formed message that Raft's codec does not accept, with the reason. The frames after it are
+    /// still valid.
     Refused(DecodeError),
 }
 

@@ -8,12 +8,14 @@ use tokio::sync::mpsc;
 /// The most pieces that may wait for the reader.
 const AHEAD: usize = 8;
 
-/// A database that is being received. Reads block. They report its end only if all of it has arrived and was
-/// verified, and an error otherwise.
+/// A database that is being received. `read` blocks until more bytes have arrived. It reports the end of the
+/// file only if the whole database has arrived and was verified. If the transfer breaks off, it returns an
+/// error.
 #[derive(Debug)]
 pub struct Arriving {
-    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0 from etcd, which does not announce the
-    /// size.
+    /// The size of the data, as the sender has announced it
+    /// ([`Database::live_bytes`](crate::Database::live_bytes)). It is 0 if the sender runs etcd, which
+    /// announces no size.
     pub live_bytes: u64,
     /// The pieces of the database. `None` marks its verified end.
     pieces: mpsc::Receiver<Option<Bytes>>,
@@ -32,7 +34,7 @@ impl Delivery {
         (Delivery(sender), Arriving { live_bytes, pieces, rest: Some(Bytes::new()) })
     }
 
-    /// Waits until the reader has room for a piece.
+    /// Passes a piece to the reader. Waits while the reader's queue is full.
     ///
     /// # Errors
     /// The reader has given up.

@@ -1,5 +1,6 @@
-//! Confirms with the named sender that it is sending a snapshot. Without a cluster secret, any client can
-//! post a snapshot in a member's name, and a snapshot replaces the whole state.
+//! When a snapshot arrives, asks the member that the request names as its sender whether it really sends one.
+//! Without a cluster secret, any client can post a snapshot in a member's name, and a snapshot replaces the
+//! whole state.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use crate::paths;
 #[derive(Default)]
 pub(crate) struct Sending(Mutex<BTreeSet<(u64, u64)>>);
 
-/// A database that is being sent, until this is dropped.
+/// A guard that keeps one database, as (receiver, index), in [`Sending`] until the guard is dropped.
 pub(super) struct Transfer<'a>(&'a Sending, (u64, u64));
 
 impl Sending {
@@ -27,8 +28,8 @@ impl Sending {
         Transfer(self, (to, index))
     }
 
-    /// Responds to a query whether a snapshot is being sent. `asked` is the end of its path: the receiver's
-    /// ID and the index.
+    /// Responds to a query whether a snapshot is being sent. `asked` is the end of the query's path:
+    /// `<receiver's ID>/<index>`.
     pub(crate) fn respond(&self, asked: &str) -> StatusCode {
         let asked = asked.split_once('/').and_then(|(to, index)| Some((parse_id(to)?, parse_id(index)?)));
         match asked {

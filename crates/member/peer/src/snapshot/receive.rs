@@ -34,7 +34,7 @@ use crate::signature::{BodySignature, Signed};
 /// The suffix of temporary files.
 const PARTIAL: &str = ".snap.db.part";
 
-/// The longest message before a database, etcd's limit in bytes.
+/// The maximum size in bytes of the Raft message that precedes a database. It is etcd's limit.
 const LONGEST_MESSAGE: u64 = 64 << 20;
 
 /// Bytes written at once.
@@ -67,6 +67,7 @@ pub(crate) fn remove_partial(directory: &Path) -> io::Result<()> {
 pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), Refusal> {
     let bad = |why: &str| (StatusCode::BAD_REQUEST, why.to_owned());
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
+    // The size of the database without free space, as the sender announces it; 0 from etcd.
     let live_bytes = identity::text(request.headers(), &identity::DATABASE_LIVE).parse().unwrap_or(0);
     // For a signed request, the running signature of the body, which is checked at its end.
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
@@ -120,7 +121,8 @@ async fn store(
     let (bytes, syncing) = if is_pairs {
         let (delivery, body) = Delivery::begin(live_bytes);
         hub.events.receive_pairs(message, body, receipt);
-        // If the member has aborted the conversion, its error replaces that of the delivery.
+        // The member builds a store from the pairs while they arrive. If it has aborted that, its error
+        // replaces the error of the delivery.
         let cause = |error| response.try_recv().ok().and_then(Result::err).map_or(error, io::Error::other);
         let delivered = deliver(&delivery, source, |_| ()).await.map_err(cause).map_err(failed)?;
         delivery.finish().await;
@@ -145,7 +147,8 @@ async fn store(
     Ok(())
 }
 
-/// Passes on the rest of the body. Returns its bytes, and how long it has waited for the reader.
+/// Sends the rest of the body through `delivery` to the thread that stores it. Returns the number of bytes,
+/// and the time spent waiting for that thread.
 async fn deliver(
     delivery: &Delivery,
     source: &mut Source<Incoming>,
@@ -163,7 +166,8 @@ async fn deliver(
     Ok((bytes, waited))
 }
 
-/// Refuses a database that the member named in its message is not sending.
+/// Guards against a forged sender. Refuses the database if its message is suspect, or if the member that the
+/// message names as its sender denies sending it.
 async fn check_sender(hub: &Hub, message: &Message, index: u64) -> Result<(), SuspectMessage> {
     hub.events.check_posted(message)?;
     match hub.member(message.from.0) {
@@ -226,7 +230,7 @@ where
     }
 }
 
-/// A file that is removed in the end, unless it was renamed.
+/// A file that is removed when this value is dropped, unless it was renamed.
 struct Temporary(PathBuf);
 
 impl Drop for Temporary {
@@ -318,7 +322,7 @@ struct Source<B> {
     body: B,
     /// Received bytes that are not used yet.
     rest: Bytes,
-    /// The longest pause between two frames at the beginning. The limit grows with the received bytes.
+    /// The initial time limit for the wait for a frame. [`Source::frame`] adds more time as `received` grows.
     limit: Duration,
     received: u64,
     /// The headers after the body.

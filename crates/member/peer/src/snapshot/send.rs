@@ -25,8 +25,8 @@ use crate::paths;
 use crate::post_outcome::{PostOutcome, post_outcome};
 use crate::signature::BodySignature;
 
-/// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a
-/// second.
+/// The time that the receiver has to sync and check a database after the last byte was sent. One second is
+/// added for each MiB of the database.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A database that is generated while it is sent.
@@ -65,7 +65,8 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
         raft::Body::Snapshot(snapshot) => snapshot.meta.index.0,
         _ => return Err(TransferError::NotASnapshot),
     };
-    // Until this is dropped, the member confirms the transfer if the receiver asks whether it is genuine.
+    // The receiver may ask this member whether it really is sending this snapshot. The member confirms that
+    // for as long as `_transfer` lives.
     let _transfer = hub.sending.begin(link.id, index);
     let start = Instant::now();
     let address = link.address().ok_or(TransferError::NoPeerUrl)?;
@@ -101,7 +102,7 @@ async fn post(
     message: &Message,
     database: Database,
 ) -> Result<(PostOutcome, u64), String> {
-    const LONGEST: usize = 64 << 10;
+    const MAX_RESPONSE_BYTES: usize = 64 << 10;
     let settings = &hub.settings;
     let Database { bytes: length, live_bytes, is_pairs, pieces } = database;
     // Cairn's format has its own path, because etcd would install any bytes that arrive at the standard one.
@@ -109,6 +110,7 @@ async fn post(
     let mut head = BytesMut::new();
     put_framed(&mut head, message);
     let bytes = head.len() as u64 + length;
+    // The body owns `_sending`, so `sent` completes when the body is dropped.
     let (_sending, sent) = oneshot::channel();
     let body =
         Sent { head: Some(head.freeze()), pieces, left: length, checksum: Some(0), seal: None, _sending };
@@ -119,14 +121,15 @@ async fn post(
     let limits = (settings.dial_timeout, settings.write_timeout + super::extra_timeout(length));
     let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
-    // A signed request fails if another member has this address by now.
+    // Names the intended receiver, so that a signed request fails if another member has taken over this
+    // address.
     requests.expect(Some(message.to.0));
     let response = async {
         let body = Content::Database(Box::new(body));
         let sent = requests.send(Method::POST, path, headers, body).await;
         let response = sent.map_err(|error| error.to_string())?;
         let status = response.status();
-        let text = Limited::new(response.into_body(), LONGEST).collect().await;
+        let text = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let text = text.map_err(|error| error.to_string())?.to_bytes();
         Ok((post_outcome(status, &text), bytes))
     };
@@ -142,7 +145,8 @@ async fn post(
     }
 }
 
-/// The body of the request: the message, the database, and as trailers its checksum and the signature of all.
+/// The body of the request: the Raft message, and then the database. The trailers have the checksum of the
+/// database, and the signature of the whole body.
 pub(crate) struct Sent {
     /// The framed Raft message, until it is sent.
     head: Option<Bytes>,

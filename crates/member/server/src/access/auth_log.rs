@@ -9,7 +9,8 @@ use api::raft_request::Op;
 use auth::Auth;
 use prost::Message as _;
 
-/// The logger, which remembers whether authentication was enabled in order to choose etcd's line.
+/// The logger, which remembers whether authentication was enabled, because etcd's line for `AuthEnable` or
+/// `AuthDisable` depends on the state before the entry.
 pub(crate) struct AuthLog {
     /// True if authentication was enabled after the last change.
     was_enabled: AtomicBool,

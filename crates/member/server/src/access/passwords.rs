@@ -17,12 +17,12 @@ use crate::spawn;
 /// loses one.
 const MAX_WAITING: usize = 1_024;
 
-/// The queue length from which jobs no longer run in their order of arrival. The newest job of the
-/// connections with the fewest jobs then runs first, because the oldest jobs are close to their deadlines,
-/// and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one runs anyway,
-/// so that no job waits forever.
+/// The queue length from which jobs no longer run in their order of arrival. The connections with the fewest
+/// jobs then go first. Among their jobs the newest runs, because the oldest jobs are close to their
+/// deadlines, and their clients would give up before the result. Every `OLDEST_EVERY` jobs the oldest one
+/// runs anyway, so that no job waits forever.
 const CROWDED_QUEUE: usize = 8;
-/// In a crowded queue, one in this many jobs is the oldest one.
+/// A crowded queue runs its oldest job once in this many jobs.
 const OLDEST_EVERY: usize = 16;
 
 /// The valid costs of bcrypt.
@@ -30,7 +30,7 @@ const VALID_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// etcd's default for `--bcrypt-cost`, also used for invalid values.
 pub(crate) const DEFAULT_COST: u32 = 10;
 
-/// The bytes of a password that bcrypt uses.
+/// The length in bytes of the longest password. bcrypt ignores any further bytes.
 pub(super) const LONGEST: usize = 72;
 
 /// One hashing job. It returns false if it did nothing, because its client has canceled the request.
@@ -143,13 +143,14 @@ impl Passwords {
         Ok(hashed.await?.ok_or(Error::Stopped)?)
     }
 
-    /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. So that the
-    /// duration reveals nothing, each comparison lasts as long as that of the most expensive hash. That
-    /// hash's cost is the higher of the configured cost and `costliest`, the highest cost among the stored
-    /// hashes.
+    /// Returns true if `password` matches `hash`, and false if it does not or there is no hash. `on_wrong` is
+    /// called if the result is false. So that the duration reveals nothing, every comparison lasts as long as
+    /// one with the highest bcrypt cost in use. That cost is the higher of the configured cost and
+    /// `costliest`, the highest cost among the stored hashes.
     ///
     /// A password that has matched before is not hashed again, but it waits for its turn. If it were accepted
-    /// at once, a client could guess for free, by canceling every login that has to wait.
+    /// at once, any wait would reveal a wrong guess. A client could then cancel each such login, and guess
+    /// without waiting for bcrypt.
     pub(crate) async fn verify(
         &self,
         client: Client,
@@ -192,7 +193,8 @@ impl Passwords {
                 is_wanted
             }),
         )?;
-        // The job was dropped in favor of another client's job, or no thread could be started for it.
+        // An error means that the job was dropped in favor of another client's job, or no thread could be
+        // started for it.
         receiver.await.map_err(|_| Error::TooManyRequests)
     }
 

@@ -26,13 +26,14 @@ use crate::Member;
 pub struct PasswordSetup {
     /// The password comes from `CAIRN_ROOT_PASSWORD`, which is always enforced.
     pub is_required: bool,
-    /// `--listen-client-urls` or a configuration file chooses the client port.
+    /// The client address is set explicitly, by `--listen-client-urls` or by a configuration file.
     pub has_port: bool,
     /// `--join` is given. Such a member detects its own address, so the password is not what opens its port.
     pub has_join: bool,
-    /// `--replica-of` or `--initial-cluster-state=existing` is given.
+    /// The process joins a cluster without `--join`: `--replica-of` or `--initial-cluster-state=existing` is
+    /// given.
     pub joins_otherwise: bool,
-    /// `ALLOW_NONE_AUTHENTICATION` opens the port with or without a password.
+    /// `ALLOW_NONE_AUTHENTICATION` is set, which opens the port with or without a password.
     pub allows_no_password: bool,
     /// The data directory is at the path of neither Bitnami's image nor Cairn's, so the cluster may have run
     /// in etcd's image, which ignores the password.
@@ -114,8 +115,8 @@ impl RootPassword {
 
 /// Whether the IDs prove that member `id` is an initial member. Such a member's ID is a hash of its first
 /// peer URLs and the token, and the cluster ID is a hash of the initial members' IDs. The check of the
-/// cluster ID still works after the URLs have changed, as they do when a lone or restored member gets
-/// `--join`.
+/// cluster ID still works after the URLs have changed, as they do when a single or restored member is
+/// restarted with `--join`.
 fn is_initial_member(id: u64, cluster: &Cluster, stored_cluster_id: u64, token: &str) -> bool {
     cluster.members.get(&id).is_some_and(|own| {
         id == member_id(&own.peer_urls, token)
@@ -131,7 +132,8 @@ impl fmt::Debug for RootPassword {
 }
 
 /// The current effect of the member's password, or None once authentication is enabled. A new cluster accepts
-/// no client before authentication is enabled, so it stays at revision 1 until then, even across restarts.
+/// no client before authentication is enabled, so it stays at revision 1 until then, even across restarts. A
+/// higher revision therefore shows that the cluster is in use.
 fn effect(member: &Member) -> Option<Effect> {
     let password = member.config().root_password.as_ref().filter(|_| !member.auth().is_enabled())?;
     Some(password.effect(member, member.store().current_revision() > 1))
@@ -153,13 +155,14 @@ pub fn is_port_unprotected(member: &Member) -> bool {
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all
 /// members may do this at once.
-///\n/// The member must accept no clients until this function has returned.
+///
+/// The member must accept no clients until this function has returned.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
     if effect(member) == Some(Effect::EnableAuthentication)
         && password.effect(member, true) != Effect::EnableAuthentication
     {
-        // The effect depends on whether the cluster has data, which a new member knows only once it has
-        // caught up.
+        // The store looks unused, but the effect would differ for a cluster in use. A new member knows which
+        // is the case only once it has caught up.
         member.published().await;
     }
     if let Some(advice) = password_advice(member) {

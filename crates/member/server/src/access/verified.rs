@@ -17,7 +17,7 @@ use ring::rand::SystemRandom;
 pub(super) struct VerifiedPasswords(Mutex<BTreeMap<String, Arc<Verified>>>);
 
 impl VerifiedPasswords {
-    /// The record of a user's hash.
+    /// The record for a user's bcrypt hash. An empty record is created if there is none.
     pub(super) fn of(&self, hash: &str) -> Arc<Verified> {
         Arc::clone(self.0.lock().entry(hash.to_owned()).or_default())
     }
@@ -32,12 +32,14 @@ impl VerifiedPasswords {
     }
 }
 
-/// The digest of the password that has matched one hash, if any has.
+/// The record for one bcrypt hash: the HMAC of the password that has matched the hash, with the HMAC's key.
+/// Empty until a password has matched.
 #[derive(Default)]
 pub(super) struct Verified(OnceLock<(hmac::Key, hmac::Tag)>);
 
 impl Verified {
-    /// True if the password has matched before, or if `matches_hash` returns true.
+    /// True if the password has matched before, or if `matches_hash`, which runs bcrypt, returns true. A
+    /// password that matches is remembered.
     pub(super) fn check(&self, password: &str, matches_hash: impl FnOnce() -> bool) -> bool {
         if let Some((key, digest)) = self.0.get()
             && hmac::verify(key, password.as_bytes(), digest.as_ref()).is_ok()

@@ -11,11 +11,11 @@ use tokio::runtime::Handle;
 use crate::jobs::{Job, Needs, check_room, check_start};
 use crate::member::Member;
 
-/// The disk space that must be available at each check while the drill runs.
+/// While the drill runs, it repeatedly checks that this many bytes of disk space are still available.
 const DISK_STEP: u64 = 16 << 20;
 
-/// Restores `route` into a temporary directory beside the member's data, and compares the hashes of the two
-/// stores. Blocks the calling thread.
+/// Restores `route` into a temporary directory beside the member's data, and compares the hash of the
+/// restored store with that of the member's store. Blocks the calling thread.
 ///
 /// # Errors
 /// [`Error::Skipped`] if memory or disk space is short, at the beginning or later. Any other error means that
@@ -26,7 +26,8 @@ pub(crate) fn run(member: &Member, archive: &Archive, route: &Route, runtime: &H
     match &result {
         Err(Error::Skipped(reason)) => member.jobs().skip(Job::Drill, reason.clone()),
         Ok(()) => member.jobs().completed(Job::Drill),
-        // The drill has run and failed, so it no longer counts as skipped. The caller reports the failure.
+        // The drill has run and failed, so `not_due` clears an earlier report that it was skipped. The caller
+        // reports the failure.
         Err(_) => member.jobs().not_due(Job::Drill),
     }
     result
@@ -49,9 +50,8 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
 fn needs(member: &Member, route: &Route) -> Needs {
     let versions = member.store().sizes(&KeyRange::all()).versions as usize;
     let leases = member.lessor().lock().len();
-    // The restored store starts at the size of the full backup, and reaches that of the member's store. Both
-    // sizes get a margin.
-    // The margins are 25% and 50%.
+    // The restored store starts at the size of the full backup, and reaches that of the member's store. The
+    // initial size gets a margin of 25%, and the final size one of 50%.
     let initial_bytes = (route.full.size / 4).saturating_mul(5);
     let final_bytes = member.backend().size_in_use() / 2 * 3;
     Needs {
@@ -60,8 +60,8 @@ fn needs(member: &Member, route: &Route) -> Needs {
     }
 }
 
-/// Removes the drill's files, and frees their space in steps. If that fails, the member's next start removes
-/// them.
+/// Removes the drill's files, and frees their space in steps. Files that cannot be removed now are removed at
+/// the member's next start.
 fn remove(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if let Ok(file) = File::options().write(true).open(entry.path()) {

@@ -22,14 +22,15 @@ pub struct EmptyMachine<'a> {
 }
 
 impl EmptyMachine<'_> {
-    /// Describes this machine. `config` lists the initial members that the search of `--join` has found.
+    /// Describes this machine. With `--join`, the initial members in `config` are the machines that were
+    /// found at its URLs.
     pub fn new(config: &Config) -> EmptyMachine<'_> {
         EmptyMachine { config, peers: PeerClient::of(config) }
     }
 
     /// A text that identifies the location at `--backup-url`. A hold applies only to the location that it
     /// names.
-    fn store(&self) -> String {
+    fn backup_location(&self) -> String {
         self.config.backup.as_ref().map(|backups| format!("{:?}", backups.to)).unwrap_or_default()
     }
 }
@@ -73,7 +74,7 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
 
     fn hold(&self, reason: &str) -> Result<(), Error> {
         let dir = self.config.dir();
-        let held = HeldRestore { store: Some(self.store()), reason: reason.to_owned() };
+        let held = HeldRestore { store: Some(self.backup_location()), reason: reason.to_owned() };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir.root());
         created
             .and_then(|()| Ok(dir.update(|state| state.operations.held_restore = Some(held))?))
@@ -83,7 +84,9 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
     fn check_not_held(&self) -> Result<(), Error> {
         let dir = self.config.dir();
         let reason = match dir.state().map(|state| state.operations.held_restore) {
-            Ok(Some(held)) if held.store.as_ref().is_none_or(|store| *store == self.store()) => held.reason,
+            Ok(Some(held)) if held.store.as_ref().is_none_or(|store| *store == self.backup_location()) => {
+                held.reason
+            }
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),
         };

@@ -27,8 +27,9 @@ pub(super) struct PeerLogs {
 
 impl PeerLogs {
     /// Returns the term of the entry `after` and the committed entries that follow it, at most up to `upto`,
-    /// from the first peer that has them. Returns None if no peer has them. If a peer does not respond, it
-    /// returns an error for up to [`MAX_WAIT`], so that the caller retries.
+    /// from the first peer that has them. Returns None if no peer has them. But if a peer does not respond,
+    /// that peer may have them, so this method returns an error and the caller retries. After [`MAX_WAIT`] of
+    /// such errors, it returns None.
     pub(super) async fn read(
         &self,
         member: &Member,
@@ -52,8 +53,8 @@ impl PeerLogs {
                 Err(LogError::NoResponse(error)) => {
                     no_response = Some(format!("cannot read the WAL of member {}: {error}", peer.name));
                 }
-                // The peer runs etcd, or shares no credential with this member. A retry would only delay the
-                // next full backup.
+                // The peer runs etcd, or shares no credential with this member. A retry cannot succeed, and
+                // would only delay the full backup that is needed if no peer supplies the entries.
                 Err(LogError::Refused(error)) => {
                     tracing::warn!(name = peer.name, error, "cannot read a member's WAL for the backups");
                 }

@@ -30,6 +30,8 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
             "{} If this cluster is only a copy, give it another --backup-url instead.",
             Kind::OldClusterRuns.next_step()
         );
+        // `with` sets the problem's text, `instead` replaces its default next step, and `about` names its
+        // subject.
         Kind::OldClusterRuns.with(fact).instead(step).about(format!("{:x}", source.cluster))
     });
     source_clusters
@@ -37,8 +39,9 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
         .collect()
 }
 
-/// The problems that follow from the status of the backups. Nothing counts as overdue until the leader,
-/// elected at `elected`, has had time to do it. So a cluster that was stopped for a day raises no warning.
+/// The problems that follow from the status of the backups. `increments` is the interval between increments.
+/// A backup or a drill is overdue only once the leader, elected at the Unix time `elected`, has had time to
+/// perform it. So a cluster that was stopped for a day raises no warning.
 fn status_problems(
     status: &Status,
     increments: Duration,
@@ -53,6 +56,7 @@ fn status_problems(
             }
             _ => "",
         };
+        // `advise` creates the problem from this text, followed by the default next step of its kind.
         kind.advise(format!("The backups have a problem: {}.{end}", why.trim_end_matches('.')))
     };
     let mut found: Vec<Problem> = status.problems().map(failure).collect();

@@ -34,8 +34,8 @@ use crate::spawn;
 const READ_AHEAD: usize = 8;
 
 /// The intervals between checks of the other clusters' backups at `--backup-url`. The interval starts at the
-/// first value, and stays there while a problem is critical. Otherwise it grows to the second value while
-/// there is a warning, and to the third without one.
+/// first value, and then grows up to a limit. The limit is the first value while a problem is critical, the
+/// second while there is a warning, and otherwise the third.
 const CHECK_INTERVALS: [Duration; 3] =
     [Duration::from_secs(25), Duration::from_secs(600), Duration::from_secs(3_600)];
 
@@ -120,6 +120,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
     let Origin { parent, state, failover, .. } = member.identity.at_start.identity.origin.clone();
+    // The log index of the handover by which this cluster has replaced the previous one, if there was one.
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
     // `state` names the restored or promoted state. Without one, the cluster began empty, perhaps by
     // accident.
@@ -162,8 +163,8 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     Ok(())
 }
 
-/// Keeps the warnings about other clusters' backups current, once this member has written its own. Never
-/// returns.
+/// Periodically updates the two warnings that depend on other clusters' backups at `--backup-url`:
+/// `unrestored` and `forecast`. The checks begin once this cluster has a backup of its own. Never returns.
 async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: bool) {
     let shared = &member.scheduled_backups;
     let cluster = member.cluster_id();
@@ -212,7 +213,7 @@ async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: b
 }
 
 /// Begins to stop the backup writer. A leader first writes an increment, so that little is left to upload
-/// once it has closed its connections.
+/// after the member has closed its connections.
 pub(crate) fn wind_down(member: &Member) {
     if member.config().backup.is_some() {
         wait(backups::wind_down(member, &member.scheduled_backups.control));
@@ -325,6 +326,7 @@ impl Source for ThisMember {
         self.member.engine().shared().cluster.clone()
     }
 
+    /// Whether this member has caught up with its cluster since its start.
     fn is_current(&self) -> bool {
         self.member.phases.published.is_set()
     }
@@ -381,6 +383,7 @@ impl Source for ThisMember {
         self.member.backend().size_in_use()
     }
 
+    /// The bytes by which the log has grown since the member started.
     fn logged(&self) -> u64 {
         self.reader.written()
     }
@@ -392,7 +395,8 @@ impl Source for ThisMember {
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, Error> {
         // After a promotion, a further increment would make this timeline compete with that of the promoted
-        // replica. The last increment of a member that is stopping does not.
+        // replica. A member that is stopping may still write its last increment, which causes no such
+        // competition.
         if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
             return Err(Error::local(
                 "a promoted replica has replaced this cluster, and now writes the backups",
@@ -411,6 +415,7 @@ impl Source for ThisMember {
         self.peer_logs.read(&self.member, after, upto).await
     }
 
+    /// Starts a snapshot of the member's state, for a full backup.
     async fn take(&self) -> Result<PendingFull, Error> {
         let local = |SaveError::Failed(why)| Error::Local(why);
         // The time is read first, because computing the size of a large state can last seconds.

@@ -15,8 +15,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Converts the data directory, which is etcd's.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     let dirs = config.dir();
-    // RKE2 and Gardener parse etcd's files, so their directories are converted only with the operator's
-    // consent.
+    // The Kubernetes distributions RKE2 and Gardener parse etcd's files, and could not read Cairn's. So a
+    // directory that they manage is converted only with the operator's consent.
     super::supervisors::check_consent(&dirs)?;
     tracing::info!(
         "data-dir" = %config.data_dir.display(),
@@ -76,7 +76,8 @@ fn initial_member(config: &Config) -> InitialMember {
 }
 
 /// Finishes an interrupted restore, or an interrupted replacement of the `member` directory. This is a
-/// start's first access to the files, so its errors include advice on file permissions.
+/// start's first access to the files, so an error is converted to a `migrate::Error`, whose text includes
+/// advice on file permissions.
 pub(crate) fn recover(dir: &DataDir) -> Result<(), StartError> {
     Ok(dir.recover().map_err(migrate::Error::from)?)
 }

@@ -21,8 +21,8 @@ pub(super) fn keep(config: &Config, state: &MemberState, found_at_path: DbHardLi
         || state.deployment.has_db_hard_link
         // A conversion has left a directory with etcd's old files.
         || dir.converted().is_ok_and(|kept| !kept.is_empty());
-    // A foreign file is one that Cairn has not written. It is replaced only if it is the database of an etcd
-    // that has never applied an entry.
+    // A foreign file is one that Cairn has not written. The link replaces such a file only if the file is the
+    // database of an etcd that has never applied an entry (`is_unused`).
     if !is_wanted || found_at_path == DbHardLink::Foreign && !migrate::is_unused(&dir) {
         return;
     }
@@ -46,7 +46,8 @@ pub(super) fn keep(config: &Config, state: &MemberState, found_at_path: DbHardLi
     }
 }
 
-/// Lets a member whose `member/snap` and `member/wal` were emptied start without data.
+/// If a script has emptied `member/snap` and `member/wal`, the member must start without data. This moves its
+/// database aside for that.
 pub(crate) fn empty(config: &Config) -> Result<(), StartError> {
     let kept = etcd_folders::empty(&config.dir(), &file_time(backup::unix_time()))?;
     tracing::warn!(

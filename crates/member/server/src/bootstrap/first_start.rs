@@ -112,8 +112,8 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     let id = own.map(|member| member.id).unwrap_or_default();
     let urls = others_urls(members.values(), &config.duties.name);
     if !urls.is_empty() {
-        // Detects a lost disk: the other members know that a member with this ID has run, and rely on its
-        // votes and acknowledgments.
+        // If another member knows that a member with this ID has run, this machine has lost its disk. It must
+        // not start empty, because the cluster relies on its earlier votes and acknowledgments.
         let limit = config.bootstrap_timeout;
         let known =
             members::request_from_any(&PeerClient::of(config), urls, limit, Failures::Expected, |_| true)

@@ -31,18 +31,18 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
         current.map(|response| response.origin).find(|origin| origin.state.is_some()).unwrap_or_default();
     config.dir().update(|state| {
         state.identity.origin = origin;
-        // The first log has one entry for each initial member, so this is true for one of several initial
-        // members.
+        // `began_empty` means that this member is one of several initial members of a cluster that began
+        // without data. `start.entries`, the first log, has one entry for each initial member.
         state.identity.began_empty = start.entries.len() > 1;
     })
 }
 
-/// Reads or creates the directory IDs for a data directory in this `state`. `is_new` is true if no leader has
-/// written to the member's log.
+/// Reads or creates the directory IDs: this directory's own, and those that it remembers of its peers.
+/// `state` is what the directory has stored. `is_new` is true if no leader has written to the member's log.
 pub(super) fn directory_ids(config: &Config, state: &MemberState, is_new: bool) -> DirectoryIds {
     let is_forced = config.duties.force_new_cluster && !is_new;
-    // A restore has stored a random number, from which the directory ID is then derived. A forced start draws
-    // a new number.
+    // The directory ID is derived from a random number. If the directory was restored, that is `log_id`,
+    // which the restore has stored. Otherwise, and always at a forced start, a new number is drawn.
     let restored = state.identity.log_id.filter(|_| !is_forced);
     let number = restored.unwrap_or_else(crate::run::random);
     open_directory_ids(&config.dir(), state, number, is_new || restored.is_some(), is_forced)

@@ -23,9 +23,10 @@ use crate::survivors::{self, Search};
 const INSPECTION_ADVICE: &str = "To only read this data with its history, start a copy of it with \
     --listen-peer-urls=http://127.0.0.1:12380, and without --initial-advertise-peer-urls";
 
-/// Whether this process only serves a copy of the data for inspection: it advertises no peer URL, and listens
-/// on none of the member's peer ports. Such a copy must show its data as they are, with their history, so its
-/// revision is not raised. That happens only if the copy later runs as the member.
+/// Whether this process only serves a copy of the data for inspection: its advertised peer URLs are the
+/// default ones, and it listens neither on a peer port of the member nor on the default peer port. Such a
+/// copy must show its data as they are, with their history, so its revision is not raised now, but only if
+/// the copy later runs as the member.
 fn is_inspecting_copy(config: &Config, members: &Members) -> bool {
     // `members.own` has the peer URLs that the member list has for this member.
     let default = ControllerSettings::default().peer_urls;
@@ -70,6 +71,8 @@ async fn force(
     let mut tail = Tail::of(backend, stored).map_err(failed)?;
     let cluster = stored.shared.cluster.get();
     let members = Members::of(stored);
+    // Refuses the start if an unfinished repair has moved the data aside, since the new cluster would be
+    // empty.
     check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
     let found = if is_inspecting_copy(config, &members) {
         tracing::warn!(
@@ -85,8 +88,9 @@ async fn force(
         // The peer URLs of the standbys that have reported to this cluster.
         let standbys = state.peers.standbys.unwrap_or_default().reported.into_keys().collect();
         let mut member_urls = BTreeSet::from_iter(members.others.into_values().flatten());
-        // If this directory is a copy, the real member may still run at its own address, and may have written
-        // the backups.
+        // If there are other members or backups, this member's own listed URLs are searched too: this
+        // directory may be a copy, while the real member still runs at those URLs and has written the
+        // backups.
         if !member_urls.is_empty() || !timelines.is_empty() {
             member_urls.extend(members.own);
         }
@@ -101,7 +105,8 @@ async fn force(
     let forced = forced::force((&config.duties, &dir), (backend, stored), &mut tail, &found, incarnation);
     let compared = forced.await.map_err(failed)?;
     survivors::report(&found, &compared, stored.shared.store.current_revision());
-    // `ahead` is the most advanced survivor whose writes were not copied, with the reason.
+    // `ahead` has the position in `found` of the most advanced survivor whose writes were not copied, and the
+    // reason why they were not.
     if let Some((at, Untaken::HasLeader)) = compared.ahead {
         return Err(refused(leader_exists_error(found[at].name())));
     }

@@ -4,10 +4,10 @@
 //! they have. So if the last start also had the flag, at the same addresses, the member ignores the flag
 //! until the operator deletes the record of that start.
 //!
-//! The exception is a cluster of two voters, in which cluster managers force the surviving voter after every
-//! failure. Each of two voters has every acknowledged write. So the member waits five seconds for the other
-//! voter, and forces a new cluster if there is no response. If the other voter has never started, the member
-//! does not wait.
+//! The exception is a cluster of two voters. There, cluster managers restart the surviving voter with the
+//! flag after every failure. That loses nothing, because each of two voters has every acknowledged write. So
+//! the member waits five seconds for the other voter, and forces a new cluster if there is no response. If
+//! the other voter has never started, the member does not wait.
 
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ pub(super) fn record(config: &Config) {
     or_warn(config.dir().update(|state| state.operations.forced_at = forced_at).map(Some));
 }
 
-/// Clears the flag if it is left over. `forced_at` are the addresses of the last start.
+/// Clears the flag in `config` if it is left over. `forced_at` are the addresses of the last start, which had
+/// the flag too. `ports` are this member's peer ports.
 pub(crate) async fn check(
     config: &mut Config,
     forced_at: Addresses,
@@ -82,8 +83,8 @@ pub(crate) async fn check(
         hint,
         "waiting for the members that were added since --force-new-cluster was first used"
     );
-    // Machines that share their settings may all be waiting here, so this one responds to their requests
-    // meanwhile.
+    // If the machines share their settings, the other voter has the flag too, and may be waiting here as
+    // well. So this member responds to requests while it waits.
     let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
     for port in ports {
         let waiting = waiting.clone();
@@ -121,10 +122,11 @@ fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
         return false;
     }
     let Addresses { urls, ports } = addresses(config);
-    // With --join, a machine that boots before its network cannot detect its address.
-    let is_unknown =
+    // With --join, a machine that boots before its network cannot detect its address, and has the default
+    // peer URLs.
+    let is_address_unknown =
         !config.duties.join.is_empty() && urls == controllers::ControllerSettings::default().peer_urls;
-    if urls == forced.urls || is_unknown {
+    if urls == forced.urls || is_address_unknown {
         // A member may have gained a further port, so only a process with none of the former ports is a copy.
         !ports.is_empty() && !ports.iter().any(|port| forced.ports.contains(port))
     } else {

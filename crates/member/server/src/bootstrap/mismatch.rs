@@ -60,8 +60,8 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
             config.data_dir.display(),
             config.dir().unfinished_restore().unwrap_or_default().display()
         )),
-        // The WAL belongs to another running member. This must not count as damage, or a repair would move
-        // that WAL away.
+        // The WAL is locked, so it belongs to another running member. The missing database must then not
+        // count as damage, or a repair would move that WAL away.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {
             let what = format!(
@@ -73,7 +73,7 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
     }
 }
 
-/// The error of a start that the member's state does not permit.
+/// The error for a start that the condition of the data directory (`denied.condition`) does not permit.
 pub(crate) fn denied(dir: &DataDir, denied: &Denied) -> StartError {
     let why = denied.explain(dir);
     // A condition that a repair can resolve counts as damage.
@@ -96,7 +96,8 @@ pub(crate) fn check_is_directory(dir: &DataDir) -> Result<(), StartError> {
 /// Refuses a directory with two databases, or whose database was overwritten, and leaves it unchanged.
 pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
     let bolt = dir.etcd_database();
-    // etcd's database path is a hard link to Cairn's database, but the file now has etcd's format.
+    // Cairn keeps a hard link to its own database at the path of etcd's database. If that file now has etcd's
+    // format, a copy to the path has overwritten Cairn's database.
     if dir.has_db_hard_link() && migrate::is_etcds(dir) {
         let what = format!(
             "a snapshot was copied to {0}, which is a second name of this member's database, and has overwritten \

@@ -15,9 +15,9 @@ use super::first_start::initial_members;
 use crate::config::Config;
 use crate::controller_host::PeerClient;
 
-/// How long one check waits for the backups. Between two checks, the other initial members are queried, since
+/// How long one check waits for the backups. After that wait, the other initial members are queried, since
 /// they may already run the cluster.
-const INTERVAL: Duration = Duration::from_secs(5);
+const READ_WAIT: Duration = Duration::from_secs(5);
 
 /// A running read of the backups. Its result describes the cluster's earlier backups, or is None without any.
 type Read = Pin<Box<dyn Future<Output = Result<Option<String>, backup::Error>> + Send>>;
@@ -30,8 +30,9 @@ pub(crate) struct OwnBackups {
 }
 
 impl OwnBackups {
-    /// Checks whether the cluster of the initial members in `config` has backups that no running member
-    /// continues.
+    /// Decides whether this member may create the cluster of the initial members in `config`. It may not if
+    /// that cluster has backups, or if they cannot be read and `--ignore-unreadable-backups` is not set. The
+    /// exception is a member that starts late, when the other initial members already run the cluster.
     pub(crate) async fn check(&mut self, config: &Config) -> Result<StepResult, StartError> {
         let initial_members = initial_members(&config.duties.initial_cluster, &config.cluster_token)
             .map_err(|error| StartError::Cluster(error.to_string()))?;
@@ -52,7 +53,7 @@ impl OwnBackups {
         Ok(check_backups(read, cluster, &urls, &network).await)
     }
 
-    /// Continues or starts the read of the backups of `cluster`, and waits for at most [`INTERVAL`].
+    /// Continues or starts the read of the backups of `cluster`, and waits for at most [`READ_WAIT`].
     async fn read(
         &mut self,
         config: &Config,
@@ -66,7 +67,7 @@ impl OwnBackups {
                 backup::own_backups(&store, cluster, &initial_members).await
             })),
         };
-        match timeout(INTERVAL, &mut read).await {
+        match timeout(READ_WAIT, &mut read).await {
             Ok(result) => result,
             Err(_) => {
                 self.read = Some((cluster, read));

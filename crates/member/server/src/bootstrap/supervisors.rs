@@ -1,8 +1,9 @@
 //! Recognizes the data directories of RKE2 and Gardener. These *supervisors* start etcd and also parse its
 //! database file, which a conversion removes.
 //!
-//! A supervisor fails only at its next start, long after the switch to Cairn seemed to work. It runs outside
-//! the member's container, so the path of the data directory is the only sign of it.
+//! After a conversion, a supervisor fails only at its own next start, long after the switch to Cairn seemed
+//! to work. A supervisor runs outside the member's container, so the member can recognize it only by the path
+//! of the data directory.
 
 use std::path::Path;
 
@@ -42,8 +43,8 @@ pub fn supervisor_warning(data_dir: &Path) -> Option<String> {
 /// or has exported the directory before.
 pub(super) fn check_consent(dir: &DataDir) -> Result<(), StartError> {
     let Some((_, supervisor, _)) = find(dir.root()) else { return Ok(()) };
-    // An export by an earlier release has left no marker, so the files that the export kept count as consent
-    // too.
+    // Earlier releases wrote no marker file at an export. So the old member directory that an export sets
+    // aside (`kept`) counts as consent too.
     if dir.state()?.deployment.allows_conversion || dir.kept(&Replacement::ToEtcd).member.exists() {
         return Ok(());
     }

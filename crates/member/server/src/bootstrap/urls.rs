@@ -1,5 +1,5 @@
-//! Compares two lists of URLs as etcd does: host names are resolved, so `http://127.0.0.1:2380` equals a URL
-//! whose name has that address.
+//! Compares two lists of URLs as etcd does: host names are resolved, so `http://127.0.0.1:2380` equals
+//! `http://host:2380` if `host` resolves to 127.0.0.1.
 
 /// True if each URL of one list has an equal one in the other.
 pub(crate) fn equal(some: &[String], others: &[String]) -> bool {

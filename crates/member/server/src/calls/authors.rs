@@ -1,5 +1,6 @@
-//! The peer request for the authors of revisions ([`crate::authors`]), and for the clients that renew leases.
-//! Only the member or replica that served a client knows who it was. etcd does not have this request.
+//! The peer request for the *authors* of revisions, which are the clients that wrote them
+//! ([`crate::authors`]), and for the clients that renew leases. Only the member or replica that served a
+//! client knows that client's identity. etcd does not have this request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +22,8 @@ const AUTHORS: &str = api::access::Route::Authors.path();
 /// The most revisions or leases in a request.
 const MAX_REVISIONS: usize = 10_000;
 
-/// A query for the authors of revisions, or for the clients that renew leases. Only one of the two lists is
-/// used.
+/// A query for the authors of revisions, or for the clients that renew leases. Either `revisions` or `leases`
+/// is empty.
 #[derive(Serialize, Deserialize)]
 pub struct AuthorQuery {
     /// The sender's cluster ID.

@@ -30,8 +30,8 @@ const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
 const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
 /// The query parameter with a Raft term. The sender promises to confirm by its own read round that the
-/// receiver leads in that term, so the leader can skip its read round. The parameters named `confirms` hold
-/// this term. etcd ignores the parameter.
+/// receiver leads in that term, so the leader can skip its read round. etcd ignores the query parameter. In
+/// this file, variables named `confirms` hold this term.
 const CONFIRMS: &str = "confirms=";
 
 /// The longest request, in bytes (etcd's number).
@@ -109,8 +109,8 @@ async fn time_to_live(member: &Member, request: Bytes) -> Reply {
 // ---------------------------------------------------------------- the follower's side
 
 /// The result of a request to one URL of the leader. `Ok(None)` means that there was no usable response, and
-/// the caller may retry. Each request is `addressed` with the leader's ID, since a different member may be
-/// listening at that URL by now.
+/// the caller may retry. The function `addressed` adds the leader's ID to each request, since a different
+/// member may be listening at that URL by now.
 type Attempt<T> = Result<Option<T>, LeaseError>;
 
 /// Requests the remaining time of a lease from the leader.

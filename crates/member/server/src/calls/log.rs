@@ -19,7 +19,7 @@ use super::PROTOBUF;
 use crate::member::Member;
 use crate::spawn;
 
-/// The bytes of entries in one response.
+/// The limit for the total size of the entries in one response, in bytes.
 const BYTES: usize = 4 << 20;
 
 /// A request for the log of a process.
@@ -69,8 +69,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// The term of the entry `after`, which was requested, and the entries that follow it. None if the log
-    /// lacks that entry.
+    /// The term of the entry at index `after`, and the decoded entries that follow it. `after` must be the
+    /// index from the request. None if the log lacks that entry.
     pub(crate) fn entries_after(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let Some(term) = self.term_before else { return Ok(None) };
         let entries =

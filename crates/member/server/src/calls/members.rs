@@ -19,8 +19,8 @@ pub(crate) enum Failures {
     Logged,
 }
 
-/// Runs a future on a temporary thread and runtime, and blocks until it is done. Returns None if it cannot
-/// run, or panics.
+/// Runs a future on a temporary thread and runtime, and blocks until it is done. Returns None if the runtime
+/// cannot be built, or if the future panics.
 pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T> {
     std::thread::scope(|scope| {
         let requesting = scope.spawn(|| {
@@ -33,9 +33,10 @@ pub(crate) fn wait<T: Send>(request: impl Future<Output = T> + Send) -> Option<T
 
 /// Requests the member list from each of `urls` in turn. A member may not have applied the last membership
 /// change yet, so this returns the first list that `is_acceptable` accepts, or else the first list received.
+/// `limit` is the timeout of each request.
 ///
 /// # Errors
-/// No member responds. The message is etcd's.
+/// No member responds, or one returns an empty list. The messages are etcd's.
 pub(crate) fn request_from_any(
     peers: &PeerClient<'_>,
     urls: Vec<String>,

@@ -28,7 +28,8 @@ const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 /// etcd.
 const UNKNOWN_KIND: &str = "unknown kind of report";
 
-/// A running replica reports to its source more often than this. After a longer silence it counts as down.
+/// A running replica contacts its source at shorter intervals than this. After a longer silence it counts as
+/// down.
 const LONGEST_SILENCE: Duration = Duration::from_secs(5);
 
 type Reporter = Arc<dyn Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync>;
@@ -44,7 +45,7 @@ pub struct Process {
     pub id: u64,
     /// The name of the process, or its ID in hexadecimal if it has never started.
     pub name: String,
-    /// Whether the process is a replica that has stopped reporting to its source.
+    /// Whether the process is a replica that has not contacted its source for `LONGEST_SILENCE`.
     pub is_silent: bool,
     is_replica: bool,
     /// The peer URLs of the process, or the reason why it has no usable URL.
@@ -66,7 +67,7 @@ pub enum ReportError {
     UrlUnknown,
     /// The replica's peer URL is a loopback address, which other machines cannot reach.
     Loopback,
-    /// The peer could not verify that the user has the role root.
+    /// The peer could not verify that the user on whose behalf the report is requested has the role root.
     Forbidden,
     /// Another member, or a member of another cluster, has the peer's address.
     WrongMember,
@@ -149,7 +150,7 @@ impl Process {
         let cluster = member.cluster();
         let member_urls = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
         let is_one_machine = member_urls().all(|url| is_local(url));
-        // A loopback URL that a member has too would lead to that member, and not to the replica.
+        // If a member has the same loopback URL as the replica, that URL would lead to the member.
         let is_usable =
             |url: &&String| !is_local(url) || is_one_machine && member_urls().all(|other| other != *url);
         let urls = match Vec::from_iter(replica.peer_urls.iter().filter(is_usable).cloned()) {
@@ -162,7 +163,8 @@ impl Process {
     }
 
     /// Adds a client's token to a request, but only between two members. A request to or from a replica needs
-    /// no token, since a replica always has a peer's credential, and the replica's port may lack TLS.
+    /// no token, since a replica and its cluster always authenticate each other as peers. Sending the token
+    /// could also expose it, because the replica's port may lack TLS.
     pub(super) fn with_token(
         &self,
         member: &Member,

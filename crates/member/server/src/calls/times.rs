@@ -19,12 +19,14 @@ use crate::{revision_times, spawn};
 
 const TIMES: &str = api::access::Route::Times.path();
 
-/// How often a process checks its time index for new gaps. `RETRY` is the delay after a failed request.
+/// The time between two checks of the time index for new gaps.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failed request.
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The timeout of a request. `LONGEST_RESPONSE` leaves room above the largest response, which has 5.4 MB.
+/// The timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The size limit of a response, in bytes. It leaves room above the largest real response, which has 5.4 MB.
 const LONGEST_RESPONSE: usize = 8 << 20;
 
 /// The most seconds by which the clocks of both sides may differ.
@@ -62,7 +64,8 @@ pub(super) async fn respond(member: &Arc<Member>, body: &[u8]) -> Response<Bytes
 struct PeerProgress {
     /// The number of gaps in this process's time index when the peer last responded, or None before that.
     gaps: Option<u64>,
-    /// The Raft index of this process's newest sample when the peer last responded.
+    /// The Raft index up to which this process's time index reached when the peer last responded. The next
+    /// request asks for the samples after it.
     index: u64,
     /// The earliest time of the next request after a failure, on the member's clock.
     retry_at: Duration,
@@ -73,6 +76,8 @@ pub(crate) async fn collect(member: &Arc<Member>) {
     let mut peers: BTreeMap<String, PeerProgress> = BTreeMap::new();
     loop {
         for url in urls(member) {
+            // `newest` returns the last applied state. Its argument is only copied into the result's time,
+            // which is not needed here.
             let index = member.time_index().newest(0).index;
             let gaps = Some(member.time_index().gaps());
             let progress = peers.entry(url.clone()).or_default();

@@ -2,7 +2,7 @@
 //!
 //! A connection can outlast its certificate, and many clients can share one common name. So only the newest
 //! handshake counts for each pair of name and host. The warning disappears when that client connects with a
-//! renewed certificate, or has stayed away for a day.
+//! renewed certificate, or has had no connection for 25 hours.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,10 +16,10 @@ use api::problems::{Kind, Severity, expiry_in_words};
 /// daily job stays reported between its runs.
 const ABSENCE: i64 = 25 * 3_600;
 
-/// Clients without a connection are remembered only while there are fewer entries than this.
+/// Clients without a connection are remembered only while there are at most this many entries.
 const MAX_ENTRIES: usize = 1_000;
 
-/// The most names that are reported. Those that expire first are chosen.
+/// The most common names that get a warning. The names whose certificates expire first are chosen.
 const MAX_PROBLEMS: usize = 10;
 
 /// The identity under which a client's certificate is tracked.
@@ -35,8 +35,8 @@ pub(super) struct Holder {
 #[derive(Default)]
 pub(super) struct Certificates(BTreeMap<Holder, Presented>);
 
-#[derive(Default)]
 /// The certificate of a holder's newest handshake, and the holder's open connections.
+#[derive(Default)]
 struct Presented {
     expiry: i64,
     connections: usize,
@@ -62,7 +62,8 @@ impl Certificates {
         let Some(presented) = self.0.get_mut(holder) else { return };
         presented.connections -= 1;
         presented.last_seen = now;
-        // A client whose certificate has expired cannot return with it.
+        // A client without a connection is forgotten if the table is full, if it needs no warning, or if its
+        // certificate has expired, since it cannot connect with that certificate again.
         if presented.connections == 0 && (is_full || !presented.is_reported(now) || presented.expiry < now) {
             self.0.remove(holder);
         }

@@ -38,10 +38,10 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     loop {
         match file.defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
-            // A full disk is ignored only if the copy would gain little. With compression it is an error,
-            // because a rollback to an earlier release, or the erasure of a dictionary, may depend on the
-            // copy.
-            // `has_free_space` is whether the file has enough free pages to be worth a rewrite.
+            // A full disk is ignored only if the file has too few free pages to be worth a rewrite
+            // (`has_free_space` is false). For a compressed file a full disk is always an error, because the
+            // rewrite may be needed to decompress the file for a rollback to an earlier release, or to erase
+            // a compression dictionary.
             Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
                 tracing::warn!(
                     %error,

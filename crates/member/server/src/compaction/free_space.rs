@@ -1,9 +1,10 @@
 //! Defragments the database automatically when its file stays *sparse*, which means that much of it is free
 //! space. So the operator need not call Defragment.
 //!
-//! Space that one rollout has needed will be needed by the next. So the file must stay sparse for hours,
-//! unless the disk is short of space, or data that filled the quota have been deleted. Requests continue
-//! during a rewrite. If the process exits meanwhile, the next start uses the old file.
+//! Space that one burst of writes has needed, such as a rollout in Kubernetes, will be needed by the next
+//! burst. So the file must stay sparse for hours, unless the disk is short of space, or data that filled the
+//! quota have been deleted. Requests continue during a rewrite. If the process exits meanwhile, the next
+//! start uses the old file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +18,12 @@ use crate::config::{Compression, Config};
 use crate::jobs::{DISK_RESERVE, Job, Needs, check_start};
 use crate::member::Member;
 
-/// How many consecutive checks must find the file sparse. They last three hours, which covers three automatic
-/// compactions, or 36 compactions by Kubernetes.
+/// How many consecutive checks must find the file sparse. At the default interval of ten seconds they span
+/// three hours, which covers three automatic compactions, or 36 compactions by Kubernetes.
 const SPARSE_CHECKS: u32 = 1_080;
 
-/// How many checks are skipped after a rewrite has failed or the process has exited during one. They last ten
-/// minutes.
+/// How many checks are skipped after a rewrite has failed or the process has exited during one. At the
+/// default interval they span ten minutes.
 const RETRY_CHECKS: u32 = 60;
 
 /// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. The alert uses the
@@ -76,8 +77,9 @@ enum Decision {
 struct Schedule {
     /// The number of consecutive checks that have found the file sparse.
     sparse_checks: u32,
-    /// Whether the file was rewritten for being near the quota, since its data were last full. That is done
-    /// only once, because steady updates make the file grow to the quota again and again.
+    /// Whether a rewrite has been done while `Space::is_full_of_free_space` was true. No further rewrite is
+    /// started for that reason, because steady updates make the file grow to the quota again and again. The
+    /// flag is reset when a check finds `Space::is_full`.
     has_shrunk: bool,
     /// The number of checks until the next attempt. `failure` is the reason why the last attempt failed.
     retry_in: u32,
@@ -131,7 +133,8 @@ fn check(member: &Member, schedule: &mut Schedule) {
         Decision::Skip(reason) => return member.jobs().skip(Job::Defragmentation, reason),
         Decision::Rewrite => {}
     }
-    // A copy that is made during a compaction would keep the space of the rows that are not removed yet.
+    // `is_due` is true while a compaction still has rows to remove. The rewrite waits for a later check,
+    // since a copy that is made now would keep the space of those rows.
     if !space.is_of_earlier_format && member.compaction.progress.is_due(member.store().compact_revision()) {
         return;
     }
@@ -213,8 +216,8 @@ pub(crate) fn compresses(config: &Config) -> bool {
     config.compression == Compression::Zstd
 }
 
-/// Logs a warning if the member is about to rewrite compressed `data` without compression, so that the
-/// database will grow.
+/// Logs a warning if the member is about to rewrite compressed values without compression, so that the
+/// database will grow. `data` describes the size of the stored data.
 pub(crate) fn warn_of_decompression(config: &Config, data: Footprint) {
     if let Some(reason) = data.warning(compresses(config)) {
         tracing::warn!(reason, "the database will grow");

@@ -31,8 +31,8 @@ pub(crate) fn shortage(member: &Member) -> Option<&'static str> {
         return Some("has no more room for it within its --memory-limit");
     }
     let needed = copy_bytes(member) + DISK_RESERVE;
-    // The free space is read before the temporary space, so that a temporary file that grows in between does
-    // not cause a false shortage.
+    // The space of temporary files counts as free. It is measured after the free space, so that a temporary
+    // file that grows in between is counted twice instead of not at all, and causes no false shortage.
     let free = disk_free(member)?;
     let temporary = temporary_bytes(member);
     let temporary = member.compaction.temporary_space.lock().update(member.now(), temporary);
@@ -80,8 +80,9 @@ fn heaviest_tenant(member: &Member) -> Option<String> {
     let mut weights: Vec<u64> = Vec::new();
     for tenant in tenants.iter() {
         let weight = weigh(KeyRange::prefix(&tenant.prefix));
-        // The weight is subtracted from that of the enclosing tenant. `containing` lists the innermost tenant
-        // first, which is this one.
+        // The weight is subtracted from that of the enclosing tenant, or else from `outside`. `containing`
+        // returns the positions of tenants, the innermost first. The first is this tenant, so the second is
+        // the enclosing one.
         let outer = match tenants.containing(&tenant.prefix).nth(1) {
             Some(at) => &mut weights[at],
             None => &mut outside,
@@ -106,12 +107,13 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
     }
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let oldest_time = if compacted > 0 { member.time_index().written(compacted) } else { None };
+    // The period of history that the cluster is set to keep, in seconds.
     let kept = seconds(tenancy.keep_history());
     // A cut is a compaction that has removed kept history early, for example because space was short.
     let cut = tenancy.reason_of_cut(store);
     let is_short = oldest_time.map_or(cut.is_some(), |oldest| backup::unix_time() - oldest < kept);
-    // Explains why less history is kept than requested. An obstacle keeps the cluster from adopting this
-    // member's `--keep-history`.
+    // Explains why less history is kept than requested. An *obstacle* is a reason why the cluster cannot
+    // adopt this member's `--keep-history`.
     let shortfall = match (member.compaction.progress.obstacle(), cut) {
         (Some(obstacle), _) if requested > tenancy.keep_history() => obstacle.to_string(),
         (_, Some(reason)) if is_short => reason.to_owned(),

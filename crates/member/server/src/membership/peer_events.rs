@@ -74,11 +74,13 @@ impl Events for PeerEvents {
     }
 
     /// Checks a Raft message that came by HTTP POST instead of a peer stream. While this member has a leader,
-    /// it refuses such a message from a leader of a later term. A real new leader is recognized by its
-    /// stream, by this member's vote for it, or after the old leader has been silent for an election timeout.
+    /// it refuses a posted message that claims to be from the leader of a later term. A real new leader still
+    /// gets through: its messages come by its stream, or this member has voted for it and so is in its term,
+    /// or the old leader has been silent for an election timeout.
     ///
     /// An entry that this version cannot decode would stop the member once it is committed. Such entries are
-    /// accepted only from the leader's stream, since later versions may write them.
+    /// refused if they are posted. They are accepted from the leader's stream, since a leader of a later
+    /// version may write them.
     fn check_posted(&self, message: &Message) -> Result<(), SuspectMessage> {
         let Some(member) = self.member() else { return Ok(()) };
         let raft = member.raft();
@@ -175,7 +177,8 @@ fn mark_removed(member: &Member) {
     }
 }
 
-/// Removes entries from a proposal that no member could apply.
+/// If `message` is a proposal, removes the entries that this member could not apply, and reports each of
+/// them.
 fn remove_unreadable(member: &Member, message: &mut Message) {
     let Body::Propose { entries } = &mut message.body else { return };
     let cluster = member.cluster();
@@ -218,7 +221,8 @@ pub(crate) fn start(
     Peers::start(settings, Arc::new(PeerEvents { member: Arc::downgrade(member), failures }))
 }
 
-/// Connects to all other members of `cluster`, and to `remotes`, which the log may not contain yet.
+/// Connects to all other members of `cluster`, and to `remotes`: members that this one has learned of when it
+/// joined, and that its own log may not list yet.
 pub(crate) fn connect(member: &Member, cluster: &Cluster, remotes: &[Other]) {
     let peers = member.peers();
     for other in remotes {
@@ -229,7 +233,8 @@ pub(crate) fn connect(member: &Member, cluster: &Cluster, remotes: &[Other]) {
     }
 }
 
-/// Follows a change of the configuration that has been applied.
+/// Updates the peers after a configuration change was applied. Removed members are queued for
+/// [`disconnect_removed`].
 pub(crate) fn follow(member: &Member, before: &Cluster, after: &Cluster) {
     let peers = member.peers();
     for (id, other) in after.members.iter().filter(|(id, _)| **id != member.id()) {

@@ -1,9 +1,9 @@
 //! Decides whether the cluster requires that requests on the peer port are signed with the cluster secret. To
 //! *demand* the secret is to turn that requirement on in this process.
 //!
-//! A secret is introduced member by member, and until the last one has it, unsigned requests must be
-//! accepted. The first member to which all others have proved the secret turns the requirement on, and from
-//! then on it belongs to the cluster:
+//! A secret is introduced member by member, and until the last member has it, unsigned requests must be
+//! accepted. Once all other members have proved to one member that they know the secret, that member turns
+//! the requirement on. From then on the requirement holds for the whole cluster:
 //!
 //! - Every member stores the requirement in its data directory, so it holds after a restart, even if no other
 //!   member runs.
@@ -13,7 +13,8 @@
 //!
 //! The requirement is not stored in the Raft log, because a new member needs it before it can trust any
 //! sender of that log. etcd has no cluster secret, so the requirement is never turned on while a member runs
-//! etcd. The word `unsigned` in the secret turns it off.
+//! etcd. An operator turns the requirement off by adding the word `unsigned` to `ETCD_CLUSTER_SECRET`
+//! (`takes_unsigned`).
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new member waits for the response of each other member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long after the start a warning lists the members that still lack the secret.
+/// The time after the start at which a warning is logged if some members still lack the secret.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// Stores whether the cluster requires signatures.
@@ -56,6 +57,7 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
     let urls = others.iter().flat_map(|other| &other.peer_urls);
     let requests: Vec<_> =
         urls.map(|url| client::requires_signatures(credentials, url, REQUEST_TIMEOUT)).collect();
+    // `members::wait` blocks until the requests have ended. Failed requests are dropped from the list.
     let responses: Vec<bool> = members::wait(join_all(requests)).into_iter().flatten().flatten().collect();
     if responses.is_empty() {
         return Err("cannot join the cluster: no member responded when asked whether peer requests must be \
@@ -115,8 +117,9 @@ pub(crate) async fn demand_once_shared(member: &Member) {
         if config.duties.secret.is_demanded()
             || without_secret.is_empty() && cluster.members.contains_key(&member.id())
         {
-            let mark = |member: &Member| record(member.config(), true);
-            if let Err(error) = with_files(member, mark).await {
+            let record_requirement = |member: &Member| record(member.config(), true);
+            // `with_files` runs the closure on a thread that may block.
+            if let Err(error) = with_files(member, record_requirement).await {
                 tracing::warn!(
                     %error,
                     "cannot record in the data directory that all members have the cluster secret; after a \

@@ -26,6 +26,7 @@ pub fn withheld_vote_reason(member: &Member) -> Option<String> {
     if let Some(conflict) = member.identity.conflict() {
         return Some(format!("This member may belong to a second cluster: {conflict}."));
     }
+    // `leader()` is 0 while this member knows no leader.
     if let Some(advice) = changed_scheme(member).filter(|_| raft.leader() == 0) {
         return Some(advice);
     }
@@ -37,7 +38,8 @@ pub fn withheld_vote_reason(member: &Member) -> Option<String> {
     };
     // The members that were recently refused because their data directory, or this member's, has changed.
     let mut others = controllers::identity::with(member, |identity, view| identity.disputed(view));
-    // A disputed leader has a log that conflicts with entries that are committed here.
+    // Raft also disputes a leader whose log conflicts with entries that are committed here. That leader is
+    // added to the list while this member follows no other leader.
     others.extend(raft.disputed_leader().filter(|id| !others.contains(id) && raft.leader() == 0));
     (!others.is_empty()).then(|| {
         format!(

@@ -1,9 +1,9 @@
 //! A fast histogram of durations, for the metrics that every request updates.
 //!
-//! The Prometheus library's histogram searches its bounds, and adds to a floating-point sum in a loop. The
-//! bounds of etcd's histograms double, so here the bucket follows from the bit length of the duration, and
-//! the sum is in whole nanoseconds. An observation is then two atomic additions. Each combination of label
-//! values is identified by its index, so no string is looked up.
+//! The Prometheus library's histogram searches its bounds, and adds to a floating-point sum in a loop. In
+//! etcd's histograms each bound is twice the one before, so here the bucket follows from the bit length of
+//! the duration, and the sum is in whole nanoseconds. An observation is then two atomic additions. Each
+//! combination of label values is identified by its index, so no string is looked up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,7 +41,9 @@ struct Series {
 pub(crate) struct Shape {
     pub(crate) name: &'static str,
     pub(crate) help: &'static str,
+    /// The upper bound of the first bucket.
     pub(crate) first: Duration,
+    /// The number of bounds.
     pub(crate) bounds: usize,
 }
 
@@ -154,7 +156,8 @@ impl Collector for Times {
     }
 }
 
-/// A histogram of `count` buckets from `first`, each twice the one before.
+/// Registers an ordinary histogram of the Prometheus library. It has `count` bounds, which begin at `first`,
+/// and each is twice the one before.
 pub(crate) fn histogram(registry: &Registry, name: &str, help: &str, first: f64, count: usize) -> Plain {
     let buckets = prometheus::exponential_buckets(first, 2.0, count).expect("a valid bucket layout");
     let histogram =

@@ -1,9 +1,9 @@
 //! Counts applied operations, with etcd's names.
 //!
 //! The counting rules are etcd's. Each operation of a transaction counts separately. Each key that is deleted
-//! with a lease counts as a delete. Anything with more than one operation counts as a transaction. A
-//! DeleteRange counts once, however many keys it finds. The operations are read from the response, which
-//! shows the branch that ran.
+//! with a lease counts as a delete. An entry or a read with more than one operation also counts as one
+//! transaction. A DeleteRange counts once, however many keys it finds. The operations are read from the
+//! response, which shows the branch that ran.
 
 use api::etcdserverpb::TxnResponse;
 use api::etcdserverpb::response_op::Response;
@@ -68,7 +68,8 @@ pub(crate) fn applied(metrics: &Metrics, applied: &Applied) {
         _ => {}
     }
     if let Some((_, events)) = applied.events.as_ref().filter(|_| counts.puts > 0) {
-        // `listed` omits only the deletions that are stored in packed form, so it includes all puts.
+        // `listed` returns all events except long runs of deletions, which are stored in a compact form. So
+        // it includes all puts.
         let size: usize =
             events.listed().iter().filter(|event| !event.tombstone).map(mvcc::Event::size).sum();
         metrics.put_size.add(i64::try_from(size).unwrap_or(i64::MAX));

@@ -5,7 +5,8 @@ use prometheus::{GaugeVec, IntCounterVec, Opts, Registry};
 
 use crate::member::Member;
 
-/// A counter of each peer: its name, help text, label and value.
+/// A counter of each peer: its name, its help text, the name of the label that has the peer's ID, and the
+/// function that reads its value.
 type Counter = (&'static str, &'static str, &'static str, fn(&PeerStatus) -> u64);
 
 const COUNTERS: [Counter; 8] = [
@@ -44,12 +45,12 @@ pub(crate) fn read(member: &Member, registry: &Registry) {
         registry.register(Box::new(gauges.clone())).expect("a metric name used once");
         gauges
     };
-    let between = ["Local", "Remote"];
+    let label_names = ["Local", "Remote"];
     // As in etcd, this gauge includes the member itself, and removed members.
     let known = gauge(
         "etcd_network_known_peers",
         "1 for each member of the cluster; 0 once the member is removed.",
-        &between,
+        &label_names,
     );
     let cluster = member.cluster();
     let removed = cluster.removed.iter().map(|id| (id, 0.0));
@@ -72,8 +73,8 @@ pub(crate) fn read(member: &Member, registry: &Registry) {
             gauges.with_label_values(&[format!("{:x}", peer.id).as_str()]).set(value(peer) as f64);
         }
     }
-    let active = gauge("etcd_network_active_peers", "Members that can be reached.", &between);
-    let lost = counter("etcd_network_disconnected_peers_total", "Peer disconnections.", &between);
+    let active = gauge("etcd_network_active_peers", "Members that can be reached.", &label_names);
+    let lost = counter("etcd_network_disconnected_peers_total", "Peer disconnections.", &label_names);
     for peer in &peers {
         let other = format!("{:x}", peer.id);
         let labels = [own.as_str(), other.as_str()];

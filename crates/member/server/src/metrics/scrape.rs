@@ -22,6 +22,7 @@ use crate::metrics::peers;
 ///
 /// A caller who may not list the tenants gets a checksum in place of each name.
 pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
+    // The guard counts this scrape in the metrics about scrapes.
     let _scrape = member.metrics().scrapes().begin();
     let has_names =
         access::decide(Route::Metrics, caller, controllers::calls::policy(member)) == AccessDecision::Serve;
@@ -87,8 +88,8 @@ fn problems(found: &[Problem], tenants: &Tenants) -> Registry {
     let options =
         Opts::new("cairn_problem", "1 while this member reports the problem; `cairn status` explains it.");
     let gauges = GaugeVec::new(options, &["name", "severity", "subject"]).expect("a valid metric name");
-    // Each kind is exported as 0 by default. The kinds in `OUTSIDE` are left out, because their alerts use
-    // other metrics.
+    // Each kind is exported as 0 by default. The kinds in `OUTSIDE` are left out, because only an observer
+    // outside the member can detect them.
     for kind in Kind::ALL.iter().filter(|kind| !Kind::OUTSIDE.contains(kind)) {
         gauges.with_label_values(&[kind.name(), kind.severity().name(), ""]).set(0.0);
     }
@@ -102,7 +103,8 @@ fn problems(found: &[Problem], tenants: &Tenants) -> Registry {
     registry
 }
 
-/// The background jobs. The label is not `job`, which Prometheus sets itself.
+/// The metrics of the background jobs. Their label is named `kind`, because Prometheus sets the label `job`
+/// itself.
 fn jobs(jobs: &crate::Jobs) -> Registry {
     let runs = Opts::new("cairn_background_runs_total", "Completed runs of a background job.");
     let runs = IntCounterVec::new(runs, &["kind"]).expect("a valid metric name");
@@ -172,6 +174,7 @@ fn memory(memory: &Memory) -> Registry {
     to.0
 }
 
+/// A boolean as the value of a gauge.
 fn flag(is: bool) -> f64 {
     if is { 1.0 } else { 0.0 }
 }
@@ -479,8 +482,8 @@ fn optional_features(member: &Member, to: &Readings) {
 }
 
 /// The metrics of the fence, of this replica, and of the replicas that follow this process. A cluster that
-/// never had a replica exports only the member's name. By that name, an alert sees that a former replica has
-/// become a member, and is not missing.
+/// never had a replica exports only the member's name. The alert for missing replicas uses that name to
+/// recognize a former replica that has become a member.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
     let is_replica = member.replication.is_replica();

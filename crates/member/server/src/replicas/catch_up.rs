@@ -1,5 +1,5 @@
 //! Before an unplanned promotion, a replica fetches the newer entries that have survived in the backups, on
-//! members or on other replicas. These are the *survivors*.
+//! members or on other replicas. Each such timeline of the backups, member or replica is a *survivor*.
 //!
 //! There are two phases. The running replica compares its log with the survivors without storing anything, so
 //! that a refused promotion changes nothing. The start that makes it a member then fetches the entries, but
@@ -27,7 +27,8 @@ use crate::spawn;
 use crate::survivors::backups::{self, Reader};
 use crate::survivors::{self, Search};
 
-/// The facts of a promotion for which the operator has not chosen to drop writes.
+/// The input from which `compare` decides whether a promotion may continue. `is_explicit` is false: the
+/// operator has not chosen to drop the newer writes.
 const FACTS: RecoveryFacts = RecoveryFacts {
     recovery_kind: RecoveryKind::Promotion,
     surviving: Surviving::Nothing,
@@ -55,7 +56,8 @@ async fn compare_running(
     choices: PromotionChoices,
 ) -> (Verdict, String, CatchUp) {
     let follower = follower::of(member);
-    // The time index has the last applied index together with its revision.
+    // The time index has the last applied index together with its revision. The argument is a time, which is
+    // not needed here.
     let applied = member.time_index().newest(0);
     let last = follower.upstream.position();
     let id = member.id();
@@ -85,14 +87,14 @@ async fn compare_running(
 
     // The survivors from which the promotion would copy entries. One without a URL is a timeline of the
     // backups.
-    let sources = || compared.taken_from.iter().map(|at| &found[*at]);
+    let donors = || compared.taken_from.iter().map(|at| &found[*at]);
     let catch_up = CatchUp {
-        urls: sources().filter_map(|source| Some(source.url()?.to_owned())).collect(),
-        reads_backups: sources().any(|source| source.url().is_none()),
+        urls: donors().filter_map(|donor| Some(donor.url()?.to_owned())).collect(),
+        reads_backups: donors().any(|donor| donor.url().is_none()),
         may_skip_backups: !needs_backups,
         parent: compared.parent,
     };
-    let names = Vec::from_iter(sources().map(survivors::Found::name)).join(" and ");
+    let names = Vec::from_iter(donors().map(survivors::Found::name)).join(" and ");
     let (verdict, text) = match (survivors::loss(&found, &compared, "--force"), unread) {
         (Some(loss), _) if !choices.force && !choices.drop_writes => (Verdict::Failed, loss),
         (Some(_), _) => {
@@ -125,6 +127,7 @@ pub(super) fn take(
         let timelines =
             reader.for_start(!catch_up.may_skip_backups && !config.ignore_unreadable_backups).await;
         let found = search.run(&tail, timelines, &catch_up.urls).await;
+        // Appends a survivor's entries to this replica's log, and applies the committed ones.
         let keep =
             |batch: Batch<'_>| controllers::recovery::keep(backend, stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;

@@ -28,14 +28,14 @@ const REQUIRED_DISK: u64 = 64 << 20;
 /// How long an unplanned promotion searches for another cluster that accepts writes. A new connection needs
 /// several round trips.
 pub(super) const SEARCH: Duration = Duration::from_secs(8);
-/// The greatest age of the cluster's hash that the check accepts. It is also the timeout of the request with
-/// which this replica probes its own peer URL.
+/// The maximum age of the cluster's hash with which this replica's hash is compared. It is also the timeout
+/// of the request with which this replica probes its own peer URL.
 const RECENT: Duration = Duration::from_secs(1);
 
 /// The verdict of a check, and its text for the operator.
 type Finding = (Verdict, String);
 
-/// The kind of a promotion.
+/// The kind of a promotion. A planned promotion is a handover, and an unplanned one is a failover.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Plan {
     Planned,
@@ -65,9 +65,10 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         ),
         Plan::Forced => (ok("not checked, because of --force or --copy"), Vec::new()),
     };
-    // The source is queried further only if it has just responded, because an emergency promotion must not
-    // wait for it.
-    // For an unplanned promotion, a failed check means that the source cluster still runs.
+    // The later checks query the source cluster only if it has just responded, because a failover must not
+    // wait for a lost cluster. `source` is the finding above. In a planned promotion, the cluster has
+    // responded if that finding is `Ok`. In an unplanned one, it has responded if the search has found a
+    // running cluster (`Failed`) and this replica is current.
     let is_connected = match plan {
         Plan::Planned => source.0 == Verdict::Ok,
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
@@ -196,8 +197,9 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
         _ => {}
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
-        // A refusal at another replica's URL is ignored: that URL may be a loopback address, which leads to
-        // an unrelated process here.
+        // A process that refuses the greeting may still accept writes, so the check fails. The exception is
+        // another replica's URL: it may be a loopback address, which on this machine leads to an unrelated
+        // process.
         Err(error @ replica::Error::Refused(_)) if !other_replicas.contains(url) => Some(format!(
             "a source is running and may still accept writes, but cannot be checked: {url} {error}. Correct \
              that, or use --force to promote anyway"
@@ -210,14 +212,15 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
         // At another replica's URL, a different cluster ID means an unrelated process. At any other URL it
         // means a restore, which is reported below.
         Ok(source) if source.cluster_id != member.cluster_id() && other_replicas.contains(url) => None,
-        // The process belongs to the cluster before a planned promotion, which is fenced for good.
+        // The process belongs to an earlier cluster that has handed over (`is_continuous`) to the cluster
+        // that this replica copies. That earlier cluster is fenced permanently.
         Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
         Ok(source) if source.incarnation != lineage.incarnation => Some(format!(
             "{url} accepts writes, but its cluster was restored or recreated after this replica copied it. \
              To continue with this replica's data, stop that cluster and run the command again"
         )),
-        // Only a member, whose `path` is empty, counts here. A replica still names the leader for a while
-        // after it has been cut off.
+        // Only a member's report of a leader counts, because a replica still names the leader for a while
+        // after it has been cut off. `path`, the chain of a process's sources, is empty exactly for a member.
         Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} still has a leader"))),
     })
 }
@@ -225,8 +228,10 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
 /// The seconds since the replica was last known to be current, or -1 if that is unknown.
 pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
     let current_at = follower.upstream.current_at();
-    let running = current_at.and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
-    running.or_else(|| super::stored_age(member.config()).ok()?).unwrap_or(-1)
+    let observed_age =
+        current_at.and_then(|at| i64::try_from(member.now().saturating_sub(at).as_secs()).ok());
+    // If the replica has not been current since its start, the time stored in its data directory is used.
+    observed_age.or_else(|| super::stored_age(member.config()).ok()?).unwrap_or(-1)
 }
 
 fn freshness(member: &Member, follower: &Follower) -> Finding {
@@ -365,6 +370,7 @@ async fn peer_url(member: &Member, replica_check: Option<&ReplicaCheck>, is_plan
 /// A warning for a replica whose default peer URL is on localhost, so that members on other machines cannot
 /// check whether it was promoted.
 pub fn standby_advice(member: &Member) -> Option<Problem> {
+    // Only a replica has an upstream, so a member gets no warning.
     member.replication.upstream()?;
     default_url_advice(&member.config().duties.peer_urls, &member.member_urls())
 }
@@ -388,6 +394,7 @@ pub(crate) fn is_local(url: &str) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
 }
 
+/// Checks whether new members can use `--join` after the promotion.
 fn joining(member: &Member) -> Finding {
     if controllers::calls::lacks_credential(member) {
         let text = "new members cannot use --join after the promotion: clients need a credential, and this \

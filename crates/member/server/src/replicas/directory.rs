@@ -31,8 +31,9 @@ use super::{link, random_id};
 use crate::bootstrap::{self, StartError};
 use crate::config::Config;
 
-/// The timeout of a greeting. `RETRY` is the pause between two attempts to reach the sources.
+/// The timeout of a greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two attempts to reach the sources.
 const RETRY: Duration = Duration::from_millis(250);
 /// A persistent failure is logged again after this many attempts.
 const LOG_EVERY: u64 = 100;
@@ -48,7 +49,8 @@ pub(crate) fn begin_following(config: &Config, record: Record) -> Result<(), Sta
     let _lock = dir.lock()?;
     dir.replace_state(|state| state.into_replica(record.clone()))?;
     begin_log(config, (record.id, record.cluster_id), &open_store(config, &dir)?)?;
-    // A claim is an incarnation that the replica has proposed for a handover. It has none yet.
+    // `claim` is the new incarnation that a replica has proposed for a handover. This replica has proposed
+    // none yet.
     write_record(&dir, Record { stage: Stage::Following { claim: None }, ..record })
 }
 
@@ -89,7 +91,8 @@ pub(crate) fn retire(config: &Config) -> Result<(), StartError> {
         Some(Ok((cluster_id, ..))) => former(cluster_id),
         Some(Err(error)) if !error.is_damage() => return Err(error),
         // The WAL is damaged, or missing because an earlier release was interrupted at this step. The replica
-        // then fetches all data from the successor.
+        // then fetches all data from the promoted cluster: setting `differs_from` marks its data as different
+        // from that cluster's.
         _ => Record { differs_from, ..former(0) },
     };
     write_record(&dir, record)
@@ -166,6 +169,7 @@ pub(crate) fn join_with_data(config: &Config, record: &Record) -> Result<(), Sta
         ));
     }
     begin_log(config, (first.id, first.cluster_id), &open_store(config, &dir)?)?;
+    // Remove the file with the time at which the replica was last current.
     dir.write_current_at(None)?;
     dir.replace_state(|state| state.into_joined(config.replica_of.clone()))?;
     tracing::info!(
@@ -198,8 +202,8 @@ fn begin_log(config: &Config, (id, cluster_id): (u64, u64), backend: &Backend) -
 }
 
 /// Fetches a snapshot, for a new replica or for an existing one (`existing`) whose data differ from the
-/// cluster's. If this machine was a member before its cluster moved, `moved_to` has the peer URLs of the new
-/// members.
+/// cluster's. If this machine was a member of a cluster that now runs on other machines, `moved_to` has the
+/// peer URLs of the members there.
 pub(crate) async fn fetch_data(
     config: &Config,
     existing: Option<&Record>,
@@ -239,8 +243,9 @@ pub(crate) async fn fetch_data(
     }
 }
 
-/// Greets all sources. A source counts as failed if another source has replaced its incarnation, or if it
-/// neither has nor continues `incarnation`.
+/// Greets all sources. A source counts as failed if its cluster has handed over to the cluster of another
+/// source. If `incarnation` is given, a source also fails unless it has that incarnation, or has received a
+/// handover from it.
 async fn greet<'a>(
     config: &Config,
     urls: &[&'a str],
@@ -293,7 +298,7 @@ async fn greet<'a>(
     Ok(found)
 }
 
-/// Removes a data directory when it is dropped, if that is still empty.
+/// A guard for a newly created data directory. Dropping the guard removes the directory if it is still empty.
 struct NewDataDir<'a>(&'a Path);
 
 impl Drop for NewDataDir<'_> {
@@ -329,6 +334,7 @@ async fn create_from(
     };
     let request = Request { replica: record.id, report: Some(report), ..Request::default() };
     let backend = open_store(config, staged.dir())?;
+    // The 0 is the replica's current revision, since the new store is empty.
     let (meta, incoming) = match fetch(config, url, (request, 0), &backend).await {
         Ok(fetched) => fetched,
         Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
@@ -380,11 +386,14 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
         let client_urls = config.duties.client_urls.clone();
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
         let mut stored = bootstrap::read_stored(config, &backend)?;
+        // `catch_up` is set if the replica has compared its log with the logs that have survived elsewhere.
         if let Some(catch_up) = &catch_up {
             super::catch_up::take(config, &backend, &mut stored, catch_up)?;
         }
         bootstrap::replay(config, &backend, &mut stored)?;
         let is_planned = stored.shared.cluster.get().lineage.successor() == Some(incarnation);
+        // After a handover or a failover, the new cluster replaces the old one. Otherwise it is a copy,
+        // beside which the old cluster may keep running.
         let promoted = match is_planned || failover.is_some() {
             true => stored.machine.promote(&member, incarnation, revision_bump(age)),
             false => stored.machine.promote_copy(&member, incarnation, revision_bump(age)),
@@ -394,6 +403,8 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
     let (_, shared) = open_machine(&backend)?;
     begin_log(config, (record.id, record.cluster_id), &backend)?;
     let is_planned = shared.cluster.get().lineage.is_continuous;
+    // `first_revision` is the new cluster's first revision, and `last_revision` is the last one that it has
+    // from the old cluster.
     let first_revision = shared.store.current_revision();
     let last_revision =
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(revision_bump(age)) };

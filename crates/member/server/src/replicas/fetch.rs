@@ -13,14 +13,16 @@ use crate::config::Config;
 use crate::{memory, spawn};
 
 /// Downloads and converts a snapshot from the source at `url`, and returns the complete, verified state.
-/// `replica` has the request, and the replica's current revision.
+/// `replica` is the request to send to the source, and the replica's current revision. A snapshot that is
+/// older than the replica's data is refused.
 pub(super) async fn fetch(
     config: &Config,
     url: &str,
     replica: (Request, i64),
     backend: &Backend,
 ) -> Result<(SnapshotMeta, Incoming<'static>), Error> {
-    // A pipe: the download writes the pieces to `delivery`, and the conversion reads them from `body`.
+    // A pipe: the download writes the pieces to `delivery`, and the conversion reads them from `body`. The
+    // size 0 is a placeholder for `body.live_bytes`.
     let (delivery, body) = Delivery::begin(0);
     let mut waiting = Some((backend.clone(), body));
     let mut converting = None;
@@ -34,6 +36,7 @@ pub(super) async fn fetch(
         }
         delivery.send(piece.bytes)
     };
+    // The bytes that the download requests at once are limited to the log's share of the memory.
     let downloaded =
         replica::download(&link::of(config), url, replica, memory::shares(config).log, store).await;
     match downloaded {
@@ -47,7 +50,8 @@ pub(super) async fn fetch(
         None => Err(damaged("it is empty")),
     };
     match (downloaded, converted) {
-        // The download has failed only because the conversion did, so the conversion's error is the cause.
+        // A download fails with `Disk` if the conversion has stopped reading the pipe, so the conversion's
+        // error is the cause.
         (Err(Error::Disk(_)), Err(cause)) => Err(cause),
         (downloaded, converted) => Ok((downloaded?, converted?)),
     }

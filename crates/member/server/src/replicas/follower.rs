@@ -33,8 +33,8 @@ use crate::spawn;
 /// The interval at which a replica updates its files, and checks for damage.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which a current replica saves the time at which it was current. After a restart, its
-/// reported age may be too high by this much.
+/// The interval at which a current replica saves the time at which it was last current. The time since then
+/// is the replica's *age*. After a restart, the reported age may be too high by this interval.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of a replica.
@@ -124,8 +124,9 @@ impl Follower {
         Ok(member.config().dir().update(|state| state.peers.competing_replica = Some(rival.clone()))?)
     }
 
-    /// Deletes the record of another replica's promotion if it is older than `at`, when this replica was last
-    /// current. The cluster was still running after that promotion, so the promotion has only created a copy.
+    /// Deletes the record of another replica's promotion if the record is older than `at`, the time at which
+    /// this replica was last current. In that case the cluster was still running after the promotion, so the
+    /// promoted replica is only a copy of the cluster and has not replaced it.
     fn forget_announcement_before(&self, member: &Member, at: Duration) {
         let mut recorded_at = self.announcement_recorded_at.lock();
         // If the update fails, the record stays, and a promotion needs `--force` until a later call succeeds.
@@ -262,7 +263,10 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
             return damage;
         }
         // Errors in the following steps are ignored, because the next iteration repeats them.
+        // The first step finishes a promotion that was interrupted after the handover.
         let _ = promotion::resume(member, of(member)).await;
+        // `learned` has the URLs that were last saved. `now` and `stored` are two copies of the present URLs:
+        // one to compare, and one to move into the file.
         let now = upstream.learned();
         let stored = upstream.learned();
         if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
@@ -280,8 +284,9 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
     }
 }
 
-/// Whether the time `at` must be saved now, in place of the saved time `saved`, which is then updated. A
-/// current replica saves rarely, and one that has just lost its source saves at once.
+/// Whether `at`, the time at which the replica was last current, must be saved now. `saved` is the time that
+/// was last saved, and is set to `at` if the result is true. A current replica saves rarely, and one that has
+/// just lost its source saves at once.
 fn is_save_due(saved: &mut Option<Duration>, at: Duration, is_current: bool) -> bool {
     let is_recent = is_current && saved.is_some_and(|saved| at < saved + SAVE_INTERVAL);
     !is_recent && saved.replace(at) != Some(at)
@@ -319,15 +324,15 @@ impl ReplicaHost for Member {
     async fn succeed(&self, succession: Succession) -> Result<(), Error> {
         let follower = of(self);
         let disk = |error: io::Error| Error::Disk(error.to_string());
-        // This replica may have missed the handover. Signaling it now cancels a promotion of this replica,
-        // which releases the lock below.
+        // This replica may have missed the handover, so the handover is signaled now. The signal cancels any
+        // promotion of this replica that is under way, and that promotion then releases the lock `promoting`.
         follower.incarnation.send_replace(None);
         let _promoting = follower.promoting.lock().await;
         if self.replication.restart.is_set() {
             return std::future::pending().await;
         }
-        // The store changes before the WAL does. After a crash between the two, the next start replaces the
-        // WAL.
+        // The store changes before the WAL does. The stage `Fetched` is recorded first, so that after a crash
+        // between the two changes the next start replaces the WAL.
         flush(self).await.map_err(disk)?;
         change_record(self, |record| record.stage = Stage::Fetched).await.map_err(disk)?;
         let snapshot = Snapshot { meta: succession.meta(), data: apply::to_json(&succession)[..].into() };

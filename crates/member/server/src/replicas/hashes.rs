@@ -57,9 +57,9 @@ impl ClusterHash {
     }
 }
 
-/// The revision at which to request a hash. If `revision` is the compacted revision, this is 0, which means
-/// the current one: at the compacted revision itself, only processes that have run the compaction return the
-/// hash from before it.
+/// The revision at which to request a hash. If `revision` is the compacted revision, the result is 0, which
+/// means the current revision. A request for the compacted revision itself gives no comparable hashes: the
+/// processes that have run that compaction return the hash from before it, and the others do not.
 fn revision_to_request(revision: i64, compact_revision: i64) -> i64 {
     if revision == compact_revision { 0 } else { revision }
 }
@@ -125,7 +125,8 @@ async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
         return Err("its data changed while the hashes were collected".to_owned());
     }
     let hash = majority(&hashes, voters.len())
-        // Two hashes may also be incomparable, if one is ambiguous or they cover different revisions.
+        // The majority's hash is useless if it neither confirms nor contradicts this member's, as when both
+        // are ambiguous or they cover different revisions.
         .filter(|hash| hash.confirms(&own) || hash.contradicts(&own))
         .ok_or("no majority of the voters returned the same hash")?;
     let is_own = hash.confirms(&own);
@@ -141,6 +142,8 @@ async fn find_majority_hash(member: &Member) -> Result<MajorityHash, String> {
     Ok(MajorityHash { began, hash, is_own })
 }
 
+/// Requests the hash of the voter `other` at `revision`. `own` is this member's hash. Returns `None` if the
+/// voter gives no hash that covers the same revisions as `own`.
 async fn hash_of(
     member: &Member,
     other: &apply::Member,
@@ -221,6 +224,7 @@ pub(super) async fn compare(member: &Member, upstream: &Upstream, age: Duration)
             "this replica's data differs from the cluster's; the replica stops serving clients, and fetches \
              the data again"
         );
+        // Closes the client ports.
         member.replication.closing.set();
         let differs_from = Some(member.cluster().lineage.incarnation);
         match super::change_record(member, move |record| record.differs_from = differs_from).await {

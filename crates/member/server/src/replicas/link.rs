@@ -18,14 +18,15 @@ pub(super) const CONTENT_TYPE: &str = "application/octet-stream";
 /// The header with the sender's ID, which a member logs when it refuses a request.
 const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 
-/// How often a request is repeated on another connection, if a load balancer has routed it to a different
-/// source than the one it is meant for.
+/// The most times that a request is repeated on another connection, if a load balancer has routed it to a
+/// different source than the one it is meant for.
 const REDIALS: usize = 32;
 
 const NO_FEED: &str = "cannot be a source: it runs etcd, or the URL is not a peer URL";
 const NO_CREDENTIALS: &str = "does not accept this replica's credentials: both need the same cluster secret \
     (ETCD_CLUSTER_SECRET or --cluster-secret-file), or peer certificates with --peer-client-cert-auth";
 
+/// The client that sends this process's requests to sources.
 pub(super) fn of(config: &Config) -> PeerClient<'_> {
     PeerClient::of(config)
 }
@@ -95,8 +96,9 @@ impl Link for PeerClient<'_> {
                 let text = format!("{NO_CREDENTIALS} that each side trusts ({})", explain(&error));
                 return Err(Error::Refused(Refusal::new(Reason::Incompatible, text)));
             }
-            // The source has not proved that it knows the cluster secret. Its response to an unsigned request
-            // shows why.
+            // `PermissionDenied` means that the source has not proved that it knows the cluster secret. An
+            // empty, unsigned request is sent to find the reason: its HTTP status tells a server that cannot
+            // be a source from one that has other credentials.
             Err(ClientError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let unsigned = controllers::Transport::send(
                     self,

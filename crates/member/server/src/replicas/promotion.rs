@@ -2,8 +2,8 @@
 //! ([`replica::fence`]), and a record of the decision on disk. The process then restarts, and that start
 //! converts the data directory (`directory.rs`), because Raft cannot be added to a running pipeline.
 //!
-//! A replica's *claim* is the incarnation that it has proposed in a handover. It is stored first, so that a
-//! restarted replica can recognize that the cluster has handed over to it.
+//! A replica's *claim* is the incarnation that it has proposed in a handover. The claim is stored before it
+//! is proposed, so that a restarted replica can recognize that the cluster has handed over to it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -112,8 +112,9 @@ async fn report(
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
     };
-    // A promotion usually follows this request. A revert lifts the fence, and cancels every promotion that
-    // began before this replica applied it. So the read round applies all finished reverts now.
+    // A promotion usually follows this request. A revert (`--revert`) lifts the fence, and cancels every
+    // promotion that began before this replica applied the revert. The read round makes this replica apply
+    // all earlier reverts now, so that they do not cancel the coming promotion.
     if follower.upstream.is_current(member.now()) {
         let _ = timeout(member.config().duties.peer_timeout(), member.linearize()).await;
     }
@@ -128,7 +129,8 @@ async fn report(
     })
 }
 
-/// The checks of an unplanned promotion, and where it finds newer writes.
+/// Runs the checks of an unplanned promotion. Also returns where to fetch the writes that this replica lacks,
+/// unless the promotion makes a copy.
 async fn check_unplanned(
     member: &Member,
     follower: &Follower,
@@ -169,13 +171,14 @@ async fn take_step(
         PromotionError::Refused(format!("this replica cannot update its data directory: {error}"))
     };
     let Some(claim) = claim(member).map_err(unwritable)? else {
-        // An earlier request has already decided the promotion.
+        // An earlier request has already decided the promotion, that is, recorded it with `commit_promotion`.
         return Ok((false, Vec::new()));
     };
     if finish(member, claim).await.map_err(FenceError::Disk)? {
         return Ok((true, Vec::new()));
     }
-    // Rewrites the record unchanged, to find an unwritable disk before anything else is changed.
+    // Rewrites this replica's record on disk unchanged, to find an unwritable disk before anything else is
+    // changed.
     change_record(member, |_| {}).await.map_err(unwritable)?;
     if action == Action::Unplanned {
         let limit = 2 * member.config().duties.peer_timeout();
@@ -216,6 +219,7 @@ async fn take_step(
         .map_err(unwritable)?;
         return Ok((true, checks));
     }
+    // Fails if the cluster is fenced for another replica, or has been replaced.
     fence::own_fence(member, claim)?;
     // Completes if the cluster hands over while this step is still raising the fence.
     let overtaken = async {
@@ -270,7 +274,8 @@ fn refuse_if_failed<T>(
     }
 }
 
-/// Reads this replica's claim from disk. Returns None if its promotion is already decided.
+/// Reads this replica's claim from disk. Returns `Some(None)` if it has made no claim, and `None` if its
+/// promotion is already decided.
 fn claim(member: &Member) -> io::Result<Option<Claim>> {
     Ok(match super::read_record(member)?.stage {
         Stage::Fetched => Some(None),
@@ -280,7 +285,8 @@ fn claim(member: &Member) -> io::Result<Option<Claim>> {
 }
 
 /// Records on disk that this replica is being promoted, and requests the restart that converts it. This is
-/// the point of no return.
+/// the point of no return. `age` is the seconds since the replica was last known to be current, or -1 if that
+/// is unknown.
 async fn commit_promotion(
     member: &Member,
     incarnation: u64,

@@ -1,7 +1,9 @@
 //! Turns a replica into a member, once the cluster has moved to the machines that the replica's `--join`
 //! lists.
 //!
-//! The check uses *greetings*: empty requests, to which a member or replica responds with its identity.
+//! The replica finds out who runs on those machines with *greetings*: empty requests, to which a member or
+//! replica responds with its identity. The replica's *record* is the state about its role that it stores in
+//! its data directory.
 
 use std::io;
 use std::time::Duration;
@@ -15,13 +17,13 @@ use super::{change_record, directory};
 use crate::member::Member;
 use crate::spawn;
 
-/// The timeout of a greeting to the machines of `--join`. `GREETING_INTERVAL` is the time between greetings
-/// while the member list stays the same.
+/// The timeout of a greeting to the machines of `--join`.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between greetings while the member list stays the same.
 const GREETING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Restarts the replica so that it joins the cluster, once the addresses of `--join` lead both to this
-/// process and to a member. Never returns.
+/// Restarts the replica so that it joins the cluster, once one address of `--join` leads to this process and
+/// another one to a member. Never returns.
 pub(super) async fn monitor(member: &Member) {
     let follower = follower::of(member);
     // The first incarnation that this replica follows is recorded, so that a later change shows that the
@@ -61,8 +63,8 @@ pub(super) async fn monitor(member: &Member) {
 }
 
 /// Whether the operator has deliberately started this process with `--replica-of`, beside the current
-/// members. Otherwise that flag is left over from before the cluster moved, or from before this machine was a
-/// member and lost its disk.
+/// members. The flag counts as left over instead if the cluster has moved since, or if this machine has been
+/// a member, including one that has lost its disk.
 fn is_meant_as_replica(member: &Member) -> bool {
     let config = member.config();
     let Ok(record) = super::read_record(member) else { return true };
@@ -75,7 +77,7 @@ fn is_meant_as_replica(member: &Member) -> bool {
 
 /// Whether both this process and a member respond at the addresses of `--join`. They are greeted, because
 /// these addresses may be spelled differently from the peer URLs. A standby that shares the members' settings
-/// lists only the members, and so does not join.
+/// is not in its own `--join`, and so does not join.
 async fn is_among_its_machines(member: &Member) -> bool {
     let greet = |url| member.send(url, Request::default(), GREETING_TIMEOUT);
     let responses = join_all(member.config().duties.join.iter().map(String::as_str).map(greet)).await;
@@ -86,8 +88,9 @@ async fn is_among_its_machines(member: &Member) -> bool {
         && ours.any(|source| cluster.members.contains_key(&source.id))
 }
 
-/// Clears the two reasons for which the next start would run as a replica: `--replica-of`, and the record of
-/// a former member.
+/// Clears the two reasons for which the next start would run as a replica. `keep_former_sources` records the
+/// present `--replica-of` as outdated, so that later starts ignore it. `was_member`, which makes a former
+/// member run as a replica without that flag, is reset.
 async fn record_join(member: &Member) -> io::Result<()> {
     let this = member.this().ok_or(io::ErrorKind::Interrupted)?;
     spawn::blocking(move || directory::keep_former_sources(this.config())).await??;

@@ -2,8 +2,9 @@
 //! promoted replica. The member keeps its data.
 //!
 //! Until the successor serves, the member stays in its fenced cluster with its client ports closed. So the
-//! promoted replica can always learn of the handover, also after a crash. A member that has missed the
-//! handover finds no leader any more, and learns of it from its former peers.
+//! successor can always learn from the old cluster that the handover has happened, even after a crash. A
+//! member that has missed the handover finds no leader any more, and learns of the handover from its former
+//! peers.
 
 use std::io;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(crate) async fn follow_successor(member: &Member) {
         let is_leaderless = || member.cluster().lineage.incarnation != 0 && member.raft().leader() == 0;
         let was_leaderless = is_leaderless();
         // Completes when the search must restart with other URLs: at a handover, which closes the client
-        // ports, or when a leader is lost or found.
+        // ports by setting the flag `closing`, or when a leader is lost or found.
         let changed = async {
             if has_handed_over {
                 return std::future::pending().await;
@@ -40,6 +41,8 @@ pub(crate) async fn follow_successor(member: &Member) {
             };
             clock::race(member.replication.closing.wait(), leadership_changed).await;
         };
+        // The search covers the URLs that the fence names, and those of the members. While the cluster has a
+        // leader and has not handed over, the list is left empty, so that the search only waits.
         let mut urls = lineage.fence.map(|fence| fence.peer_urls).unwrap_or_default();
         urls.extend(replica::ReplicaHost::member_urls(member));
         let urls: Vec<Arc<str>> =

@@ -44,7 +44,8 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
     if request.turn.is_some_and(|turn| ![0, member.id()].contains(&turn.source)) {
         return error(StatusCode::MISDIRECTED_REQUEST, "the request is meant for another source");
     }
-    // A request without a call may announce the promotion of another replica.
+    // A request without a call may announce that its sender is being promoted. A replica agrees to only one
+    // promotion in each incarnation, so the announcement may be refused.
     let refusal = match request.call {
         Some(_) => None,
         None => super::promotion::record_announcement(member, &request).await.err(),
@@ -54,8 +55,10 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
         refusal: Some(refusal),
         ..Response::default()
     };
-    let encoding = &member.replication.encoding;
-    let encoding = &encoding[request.replica as usize % encoding.len()];
+    // The long responses to one replica are encoded one at a time, under a lock that the replica's ID
+    // selects.
+    let encoding_locks = &member.replication.encoding;
+    let encoding_lock = &encoding_locks[request.replica as usize % encoding_locks.len()];
     // A request for entries is held open until there are new ones, so it must be refused when this process
     // stops.
     let is_long_poll = matches!(request.call, Some(Call::Feed(_)));
@@ -79,7 +82,7 @@ pub(crate) async fn respond(member: &Arc<Member>, request: &http::Request<Bytes>
     let body = match response.encoded_len() {
         ..LONG_RESPONSE_BYTES => Ok(wire::encode(&response)),
         _ => {
-            let _turn = encoding.lock().await;
+            let _guard = encoding_lock.lock().await;
             spawn::blocking(move || wire::encode(&response)).await
         }
     };
@@ -160,7 +163,8 @@ impl replica::Host for Member {
         let reader = self.replication.log();
         let (member, reader) = self.this().zip(reader).ok_or_else(|| unavailable("is stopping"))?;
         let reading = spawn::blocking(move || {
-            // Beyond the stable index the disk may still have entries that a later leader has replaced.
+            // The stable index is the one up to which this process's log is durable. Beyond it, the disk may
+            // still have entries that a later leader has replaced.
             let committed = Index(member.raft().committed());
             let upto = committed.min(member.raft_status().stable);
             if upto.0 < after {
@@ -174,7 +178,7 @@ impl replica::Host for Member {
     }
 
     async fn read_snapshot(&self, next: NextPiece) -> Result<Piece, Refusal> {
-        // Incarnation 0 means that this is the cluster's first replica.
+        // Incarnation 0 means that the cluster has none yet, so the request comes from its first replica.
         if self.cluster().lineage.incarnation == 0 {
             begin_incarnation(self).await?;
         }

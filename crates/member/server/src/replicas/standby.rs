@@ -12,13 +12,15 @@ use controllers::ControllerSettings;
 use super::checks::is_local;
 use crate::member::Member;
 
-/// Sets the problems and the number of revoked certificates in the next reports.
+/// Stores the problems and the number of revoked certificates that this replica's next reports to its source
+/// will contain. Sends nothing itself.
 pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>) {
     let Some(follower) = &member.replication.follower else { return };
     let is_standby = is_standby(&member.config().duties, &member.cluster());
     for problem in &mut problems {
-        // These problems are only warnings: the cluster's safety does not depend on a read replica, and any
-        // replica may have a cheap or temporary disk.
+        // All problems of a read replica become warnings, because the cluster's safety does not depend on it.
+        // On a standby, only the two disk problems do, because any replica may have a cheap or temporary
+        // disk.
         if !is_standby || problem.is(Kind::DiskSlow) || problem.is(Kind::NoVolume) {
             Severity::Warning.name().clone_into(&mut problem.severity);
         }
@@ -59,8 +61,8 @@ fn compare(own: &ControllerSettings, cluster: &Cluster) -> Vec<String> {
         some.iter().any(|url| others.contains(url) && !url.contains("//localhost:"))
     };
     let members = || cluster.members.values();
-    // A client URL clashes only if exactly one of several members has it. A shared URL may be that of a load
-    // balancer.
+    // A client URL clashes only if the cluster has several members, and exactly one of them has the URL. A
+    // URL that several members or the only member advertise may be that of a load balancer.
     let owners = Vec::from_iter(members().filter(|one| overlap(&one.client_urls, &own.client_urls)));
     // For each flag, the member that has the same value as this standby.
     let taken = [

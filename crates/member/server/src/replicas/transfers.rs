@@ -21,8 +21,9 @@ use crate::snapshots::save::{Begun, SaveError, SavedPieces, begin_save};
 const MAX_TRANSFERS: usize = 2;
 /// The time without requests after which a transfer is dropped in favor of a new one.
 const IDLE: Duration = Duration::from_secs(35);
-/// The most bytes in a response. `PIECE_TIME` is the longest time that is spent collecting them.
+/// The most bytes that are collected for one response.
 const PIECE_BYTES: usize = 2 << 20;
+/// The longest time that is spent collecting the bytes of one response.
 const PIECE_TIME: Duration = Duration::from_secs(1);
 
 /// The open transfers, each with the time of its last request. They are keyed by transfer ID, because cloned
@@ -38,7 +39,8 @@ struct Transfer {
     template: Piece,
     /// Delivers the snapshot's metadata, once its thread has computed them.
     begun: oneshot::Receiver<Begun>,
-    backup: SavedPieces,
+    /// Delivers the snapshot's bytes.
+    pieces: SavedPieces,
     /// The bytes that were sent so far.
     offset: u64,
 }
@@ -67,6 +69,7 @@ impl Transfers {
         piece
     }
 
+    /// Returns the transfer that `next` names, or starts a new one, and records the time of this request.
     fn find(&self, member: &Member, mut next: NextPiece) -> Result<SharedTransfer, Refusal> {
         let mut transfers = self.0.lock();
         // The transfer ID 0 requests a new transfer.
@@ -78,12 +81,12 @@ impl Transfers {
             let member = member.this().filter(|member| !member.phases.stopping.is_set());
             let member = member.ok_or_else(|| unavailable("is stopping"))?;
             let (begin, begun) = oneshot::channel();
-            let backup =
+            let pieces =
                 begin_save(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
                     .map_err(failed)?;
             next.transfer = super::random_id();
             let template = Piece { transfer: next.transfer, ..Piece::default() };
-            let transfer = Transfer { template, begun, backup, offset: 0 };
+            let transfer = Transfer { template, begun, pieces, offset: 0 };
             transfers.insert(next.transfer, (Instant::now(), Arc::new(transfer.into())));
         }
         let (used, transfer) = transfers.get_mut(&next.transfer).ok_or_else(canceled)?;
@@ -97,7 +100,7 @@ impl Transfer {
         let until = Instant::now() + PIECE_TIME;
         let mut bytes = Vec::new();
         while bytes.len() < wanted
-            && let Ok(piece) = timeout_at(until, self.backup.recv()).await
+            && let Ok(piece) = timeout_at(until, self.pieces.recv()).await
         {
             match piece {
                 Some(piece) => bytes.extend_from_slice(&piece.map_err(failed)?.bytes),
@@ -105,7 +108,8 @@ impl Transfer {
                 None => break,
             }
         }
-        // The metadata are sent before the first bytes, so no piece with bytes lacks them.
+        // The snapshot's thread delivers the metadata before the first bytes, so no piece with bytes lacks
+        // the metadata.
         if let Ok(Begun { meta, revision, bytes: length, live_bytes }) = self.begun.try_recv() {
             self.template =
                 Piece { meta: meta.encode().into(), revision, length, live_bytes, ..self.template.clone() };

@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-/// The longest time that a receiver may need for one piece. There is a limit because the open view of the
-/// database keeps disk space from being reused.
+/// The longest time that a receiver may need for one piece. There is a limit because the snapshot's read
+/// transaction on the database keeps disk space from being reused.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Pieces are sent in batches of about this many bytes, because waking another thread costs more than copying

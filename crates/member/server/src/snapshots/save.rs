@@ -30,7 +30,7 @@ use crate::spawn;
 const PIECE: usize = 32 * 1024;
 /// How many pieces are read ahead of the client.
 const READ_AHEAD: usize = 8;
-/// How many batches of pieces may wait to be hashed.
+/// How many batches of pieces, each of [`BATCH`] bytes, may wait to be hashed.
 const HASH_QUEUE: usize = 3;
 
 /// The pieces of a snapshot, in order.
@@ -55,7 +55,8 @@ pub(crate) struct Begun {
     pub(crate) revision: i64,
     /// The bytes of all pieces.
     pub(crate) bytes: u64,
-    /// The least disk space that the data occupy without compression.
+    /// The uncompressed size of the data without free space, which is a lower bound for the size of an
+    /// uncompressed database.
     pub(crate) live_bytes: u64,
 }
 
@@ -93,10 +94,10 @@ pub(crate) fn begin_save(
 ) -> Result<SavedPieces, SaveError> {
     let member = Arc::clone(member);
     let (send, receive) = mpsc::channel(READ_AHEAD);
-    let make = move || {
+    let work = move || {
         let _turn = turn;
         let _giving_way = member.backend().give_way();
-        if let Err(error) = make(&member, &send, format, begun) {
+        if let Err(error) = send_snapshot(&member, &send, format, begun) {
             // If the client has disconnected, this is no failure.
             if !send.is_closed() {
                 tracing::warn!(error, "failed to send database snapshot to client");
@@ -104,7 +105,7 @@ pub(crate) fn begin_save(
             }
         }
     };
-    let thread = spawn::thread("backup", make);
+    let thread = spawn::thread("backup", work);
     thread.map_err(|error| SaveError::Failed(error.to_string()))?;
     Ok(receive)
 }
@@ -158,10 +159,17 @@ impl Hasher {
 
 type Channel = mpsc::Sender<Result<Piece, SaveError>>;
 
-fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(Begun)) -> Result<(), String> {
+/// Reads the database, and sends it to `channel` as the pieces of a snapshot.
+fn send_snapshot(
+    member: &Member,
+    channel: &Channel,
+    format: Format,
+    begun: impl FnOnce(Begun),
+) -> Result<(), String> {
     let message = |error: &dyn std::fmt::Display| error.to_string();
     let began = Instant::now();
     let backend = member.backend();
+    // Starts a thread that reads the database into the page cache.
     super::read_ahead(member);
     // A consistent view of the database.
     let taken = snapshot::take(backend).map_err(|error| message(&error))?;
@@ -188,10 +196,11 @@ fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(B
     let pieces = taken.stream(&layout, pieces).map_err(|error| message(&error))?;
     // This frees the disk space that the view held.
     drop(taken);
-    let rest = pieces.end().map_err(|error| message(&error))?;
+    // `end` sends the buffered bytes, and returns the channel, on which the digest follows.
+    let channel = pieces.end().map_err(|error| message(&error))?;
     if let Some(digest) = digest {
         let digest = Bytes::copy_from_slice(&digest.finish());
-        rest.send(piece(digest, 0)).map_err(|error| message(&error))?;
+        channel.send(piece(digest, 0)).map_err(|error| message(&error))?;
     }
     member.jobs().completed(Job::Snapshot);
     member.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());

@@ -1,7 +1,8 @@
 //! The threads and files with which [`controllers::snapshots`] sends and receives Raft's snapshots.
 //!
 //! A snapshot has one of two formats. *Bolt* is etcd's database file. *Pairs* is Cairn's stream of keys and
-//! values, which the receiver converts while it arrives.
+//! values, which the receiver converts while it arrives. A *state* is the replicated data that a snapshot
+//! contains.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -25,13 +26,14 @@ use crate::snapshots::pieces::Pieces;
 use crate::snapshots::{keep_members, read_ahead};
 use crate::spawn;
 
-/// The interval at which to check the applied index that Raft knows.
+/// The interval at which the thread that takes a snapshot checks whether Raft's applied index has reached the
+/// snapshot's index.
 const APPLIED_POLL: Duration = Duration::from_millis(1);
 
-/// The size of a piece of a snapshot. `READ_AHEAD` is the number of pieces that are read ahead of the
-/// receiver.
+/// The size in bytes of the pieces in which a snapshot is sent.
 const PIECE: usize = 128 << 10;
-const READ_AHEAD: usize = 4;
+/// The most pieces that are read from the database but not yet sent.
+const QUEUED_PIECES: usize = 4;
 
 /// Runs `work` on a new thread. Returns false if the thread cannot be started.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
@@ -43,7 +45,7 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
 
 /// Starts to take a snapshot for the member `to`. Does not block; Raft gets the result.
 pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
-    // False if no new snapshot has to be taken for this request.
+    // `request` returns false if no new snapshot is to be taken now.
     if !member.snapshots.request(&**member, to) {
         return;
     }
@@ -52,8 +54,10 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
         // A member whose data may be corrupt must not pass them on.
         if wait(may_send_snapshot(&*owner, to.0)) != Some(true) {
             owner.snapshots.fail(&*owner, to);
+            // Runs Raft, so that it handles the failure.
             return owner.drive();
         }
+        // Another thread reads the database into the page cache, to speed up the export.
         read_ahead(&owner);
         let _giving_way = owner.backend().give_way();
         let format = if owner.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
@@ -72,11 +76,12 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
 /// Sends Raft's message with its database. Does not block.
 pub(crate) fn send(member: &Member, message: Message) {
     let Some(state) = member.snapshots.begin_transfer(member, &message) else { return };
-    let (channel, pieces) = mpsc::channel(READ_AHEAD);
+    let (channel, pieces) = mpsc::channel(QUEUED_PIECES);
     let is_pairs = matches!(state.layout, Layout::Pairs(_));
     let database =
         Database { bytes: state.layout.size(), live_bytes: state.view.live_bytes(), is_pairs, pieces };
     let pace = member.backend().pace();
+    // A weak reference to this member, with which the thread records a completed transfer.
     let sender = member.this().as_ref().map(Arc::downgrade).unwrap_or_default();
     // If the thread cannot be started, the channel closes early, which fails the transfer.
     spawn("snapshot", move || {
@@ -131,17 +136,20 @@ pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arr
                 "cannot load a snapshot received from the leader; rejecting it"
             );
         });
-        // `keep` makes the converted state durable, so that a start can finish its install after a crash.
-        let keep = |prepared: Prepared<'static>| {
+        // `Prepared::keep` makes the converted state durable, so that after a crash the next start can finish
+        // installing it.
+        let give_to_raft = |prepared: Prepared<'static>| {
             member.snapshots.receive(&*member, message, |_| Ok(prepared.keep()?), || ())
         };
-        match prepared.and_then(keep) {
+        match prepared.and_then(give_to_raft) {
             Ok(()) => receipt.taken(),
             Err(error) => receipt.refused(error.to_string()),
         }
     });
 }
 
+/// Converts an arriving snapshot in the pairs format into a state that can be installed. The new database is
+/// built beside the current one.
 fn convert(
     member: &Member,
     body: &mut Arriving,

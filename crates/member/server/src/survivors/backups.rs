@@ -1,5 +1,5 @@
-//! Reads the backups for a forced start or a promotion. Unreadable backups must not be treated as absent,
-//! because they may have newer writes.
+//! Reads the backups for a *recovery*, which is a forced start or a promotion. Unreadable backups must not be
+//! treated as absent, because they may have newer writes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::config::Backups;
 
 /// How long a recovery that does not need the backups waits for their first response. Such a recovery reads
 /// the backups only to raise its revision above theirs.
-const OPTIONAL_RESPONSE: Duration = Duration::from_secs(5);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout of one attempt, for a caller that a client waits for. It is below the timeout of
-/// `cairn replica promote`.
+/// The timeout of the read in [`Reader::attempt`]. A client may be waiting for that read, so this is below
+/// the timeout of `cairn replica promote`.
 const ATTEMPT: Duration = Duration::from_secs(45);
 
 /// The pause between two attempts, and between two log lines about an attempt that is still running.
@@ -48,7 +48,7 @@ impl Reader {
     /// does not respond.
     pub(crate) async fn attempt(&self, is_needed: bool) -> Result<Vec<SavedLog>, String> {
         if let Some(archive) = self.archive.as_ref().filter(|_| !is_needed) {
-            timeout(OPTIONAL_RESPONSE, SavedLog::await_response(archive))
+            timeout(FIRST_RESPONSE_TIMEOUT, SavedLog::await_response(archive))
                 .await
                 .map_err(|_| "it does not respond")?;
         }

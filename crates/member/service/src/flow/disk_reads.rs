@@ -1,8 +1,9 @@
 //! Keeps reads from the disk off the shards, so that one client's cache miss does not block the other clients
 //! of its thread.
 //!
-//! A thread that serves many clients reads only from caches. After a miss, the read is repeated on one of the
-//! threads for [`Resource::DiskReads`], in its client's turn. [`Reads::choose`] decides between the two.
+//! A shard reads only from caches. After a miss, the read is repeated on one of the threads for
+//! [`Resource::DiskReads`], in its client's turn. [`Reads::choose`] makes the first attempt, and starts the
+//! repetition if it is needed.
 
 use std::pin::Pin;
 
@@ -20,8 +21,8 @@ const SEEK_BYTES: usize = 64 << 10;
 /// The result of a read, and the state that it was given.
 type Read<T, S> = Result<(T, S), Error>;
 
-/// Runs reads on a shard, restricted to the caches that are currently safe to use. While the disk is busy,
-/// these are only the backend's own caches, and otherwise also the kernel's page cache.
+/// Runs reads on a shard, restricted to caches. The backend's own caches are always used. The kernel's page
+/// cache is used too, except while the disk is busy.
 #[derive(Clone, Copy)]
 pub struct Reads(Caches);
 
@@ -36,8 +37,9 @@ impl Reads {
     }
 
     /// Runs `read` at once on this thread, from the caches. On a miss, discards the result and calls
-    /// `repeat`, which must repeat the read through [`Flow::read_disk`]. So only a miss pays for the copies
-    /// that another thread needs. A `read` that misses must leave `state` usable for the repetition.
+    /// `repeat`, which must repeat the read through [`Flow::read_disk`]. So the request and the handles that
+    /// another thread needs are cloned only after a miss. A `read` that misses must leave `state` usable for
+    /// the repetition.
     pub fn choose<S, T, W: Future<Output = Read<T, S>>>(
         self,
         mut state: S,
@@ -64,7 +66,8 @@ impl Flow {
         Reads::within(&self.budget)
     }
 
-    /// As [`Reads::choose`], for a read of about `bytes` bytes that is repeated as it is.
+    /// As [`Reads::choose`], for a read of about `bytes` bytes. After a miss, the same closure `read` runs
+    /// again on another thread.
     pub async fn read_rows<S: Send + 'static, T: Send + 'static>(
         &self,
         bytes: usize,
@@ -81,8 +84,9 @@ impl Flow {
         mut state: S,
         read: impl FnOnce(&mut S) -> T + Send + 'static,
     ) -> Read<T, S> {
-        // A call that cannot be refused is counted here. A refusable call is charged when it queues for its
-        // turn, and is refused if the queue is full.
+        // A waiting call occupies memory. For a call that may not be refused, this permit counts that memory
+        // in the budget. The memory of any other call is counted when the call queues for its turn, and the
+        // call is refused if the queue is full.
         let _waiting = (!self.may_be_refused).then(|| self.budget.count_call(&self.client, CALL_BYTES));
         // While this guard exists, the read counts towards the budget's judgement of whether the disk is
         // busy.

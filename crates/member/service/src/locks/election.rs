@@ -1,8 +1,9 @@
 //! The Election service: the oldest key below a name belongs to the leader, and its value is what the leader
 //! proclaims.
 //!
-//! A [`Session`] makes the requests in the name of the client. Its `lease` returns the given lease, or grants
-//! a new one for 0. `nested` gives the error of such an inner request the gRPC code that etcd returns for it.
+//! A [`Session`] makes the requests in the name of the client. Its method `lease` returns the given lease ID,
+//! or grants a new lease if that ID is 0. `nested` gives the error of such an inner request the gRPC code
+//! that etcd returns for it.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ use super::{LockHost, txn};
 use crate::flow::{self, Flow, SHORT_RESPONSE};
 use crate::{Call, Error};
 
-/// A value, with the reservation for its decoded and its encoded form. A short value has no reservation.
+/// A response, with the permit for the memory of its decoded and its encoded form. A short response needs no
+/// permit.
 pub type Reserved<T> = (T, Option<Permit>);
 
 /// `Election/Campaign`.
@@ -55,8 +57,12 @@ pub async fn proclaim(
         success: vec![txn::put(&key, &request.value, session.lease(lease).await?)],
         failure: Vec::new(),
     };
-    let done = session.txn(put).await?;
-    if done.succeeded { Ok(ProclaimResponse { header: done.header }) } else { Err(Error::NotElectedLeader) }
+    let response = session.txn(put).await?;
+    if response.succeeded {
+        Ok(ProclaimResponse { header: response.header })
+    } else {
+        Err(Error::NotElectedLeader)
+    }
 }
 
 /// `Election/Leader`.
@@ -81,6 +87,7 @@ pub fn observe<H: LockHost>(
 ) -> Result<impl Stream<Item = Result<Reserved<Vec<LeaderResponse>>, Error>> + Send + use<H>, Error> {
     let observer = Observer {
         session: Session::open(host, call)?,
+        // The budget may delay the reservations of a `started` flow, but does not refuse them.
         flow: Flow::of(&**host, call, b"").started(),
         name: request.name,
         leader: None,
@@ -116,8 +123,8 @@ async fn current_leader(
     name: &Bytes,
 ) -> Result<Reserved<LeaderResponse>, Error> {
     let mut selection = session.range(txn::oldest(name)).await?;
-    // The selection's reservation is released first. Calls that wait for memory while they hold some could
-    // deadlock.
+    // The selection's permit is released before the response's memory is reserved, because calls that wait
+    // for memory while they hold a permit could deadlock.
     selection.permit = None;
     // `extent` returns the number of records and their bytes.
     let permit = reserve(flow, selection.extent().1).await?;
@@ -166,8 +173,8 @@ impl<H: LockHost> Observer<H> {
         }
     }
 
-    /// Waits for the first candidate after `revision`, at which the election had no candidate. The response
-    /// has no key if the watcher is canceled, for example by a compaction.
+    /// The election had no candidate at `revision`. Waits for the first candidate after that revision. The
+    /// response has no key if the watcher is canceled, for example by a compaction.
     async fn first_after(&self, revision: i64) -> Result<Reserved<LeaderResponse>, Error> {
         // Watches all keys with the prefix `name/`.
         let watch = self.watch(txn::below(&self.name), revision);
@@ -191,8 +198,8 @@ impl<H: LockHost> Observer<H> {
         self.session.watch(&[WatchCreateRequest { key, range_end, start_revision, ..Default::default() }])
     }
 
-    /// Receives the next response of a watcher. It is decoded only once its memory is reserved; until then it
-    /// shares its events with all other watchers.
+    /// Receives the next response of a watcher. The response is decoded only once its memory is reserved;
+    /// until then it shares its events with all other watchers.
     async fn receive(&self, watch: &H::Watch) -> Result<Reserved<WatchResponse>, Error> {
         let frame = next_frame(watch).await?;
         let permit = reserve(&self.flow, frame.encoded_len()).await?;

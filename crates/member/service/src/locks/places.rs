@@ -7,10 +7,12 @@
 //! A client may request the same lock twice with the same lease, here or at another member, and both calls
 //! then use the same key. So each call writes the key before it returns, which leaves a trace for the others.
 //! When the last call at this member is canceled and none has returned with the lock, the key is deleted,
-//! provided that no call at another member can hold the lock. Either condition proves that:
+//! provided that no call at another member can hold the lock. Each of these two conditions is enough to prove
+//! it:
 //!
-//! - the key is unchanged since a call of this member created it, or wrote it while an older key existed; or
-//! - all versions of the key were written by this member's calls.
+//! 1. A call of this member made the key's last write. That write created the key, or happened while an older
+//!    key was ahead in the queue.
+//! 2. All versions of the key were written by this member's calls.
 //!
 //! A member that shuts down cancels the waiting calls, and keeps running until their keys are deleted
 //! ([`Places::released`]).
@@ -57,10 +59,11 @@ struct Place {
     waiting: usize,
     /// The number of writes of the key by this member's calls.
     versions: i64,
-    /// The revision of the last write that meets the first condition in the module's header: it created the
-    /// key, or an older key existed. 0 if there was no such write since a deletion began.
+    /// The revision of the last write that meets condition 1 in the module's header: the write created the
+    /// key, or an older key was ahead in the queue. 0 if there is no such write. It is reset to 0 when a
+    /// deletion of the key begins.
     queued_at: i64,
-    /// Whether a call has returned with the key, so that it must not be deleted.
+    /// Whether a call has returned with the lock, so that the key must not be deleted.
     is_kept: bool,
 }
 
@@ -126,15 +129,16 @@ impl<H: LockHost> Claim<H> {
         act(&mut self.session.places().claimed.lock().get_mut(&self.key).expect("it has a claim").1)
     }
 
-    /// Records that the write has succeeded. `queued_at` is the write's revision, or `None` if it has
-    /// rewritten the oldest key, which holds the lock.
+    /// Records that the write has succeeded, so that this claim takes the place. `queued_at` is the write's
+    /// revision. It is `None` if the key already existed and was the oldest in the queue, and so held the
+    /// lock.
     pub(super) fn take(&mut self, created: i64, queued_at: Option<i64>) {
         self.created = Some(created);
         self.with_place(|place| place.take(created, queued_at.unwrap_or(0)));
     }
 
-    /// Whether the key, as last written at `revision`, is safe from deletion by a canceled call: only this
-    /// member could delete it, and has not begun to.
+    /// Whether this member controls the key, whose last write is at `revision`. That means that no other
+    /// member can delete the key for a canceled call, and that this member has not begun to delete it.
     pub(super) fn controls(&self, revision: i64) -> bool {
         self.with_place(|place| place.is_kept || place.queued_at == revision)
     }

@@ -4,8 +4,8 @@
 //! A waiter watches the key that was created last before its own, and no other, so a release wakes one
 //! waiter. It watches its own key too: when its lease expires, it has lost its place.
 //!
-//! A canceled call's future is dropped, so it begins no further write. Only a write that may already be in a
-//! log is awaited beyond the call, so that [`super::places`] can delete its key.
+//! A canceled call's future is dropped, so it begins no further write. If a write may already be in the Raft
+//! log, a detached task still waits for its outcome, so that [`super::places`] can delete the written key.
 //!
 //! A client's key in the queue is its *place*. Two calls with the same lease share one key, so a [`Claim`]
 //! tracks each write of it. The key is deleted when its last claim is dropped, unless a call has invoked
@@ -35,8 +35,8 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) revision: i64,
     /// The header of the transaction that wrote the key.
     pub(super) header: Option<ResponseHeader>,
-    /// Whether the key was written while it was the oldest. After such a write, no other member deletes the
-    /// key for a canceled call.
+    /// Whether this call has rewritten the key while it was the oldest in the queue. After such a write, a
+    /// call with the same lease at another member does not delete the key when it is canceled.
     is_protected: bool,
     /// Whether the key was created in an empty queue, so that the client got the lock at once.
     was_free: bool,
@@ -98,8 +98,8 @@ impl<H: LockHost> LockWaiter<H> {
             let oldest = pair_at(&mut created, 1)?;
             let is_oldest = own.key == oldest.key;
             let join = TxnRequest {
-                // The second comparison keeps `is_oldest` valid: while the oldest key exists, it does not
-                // change which key has the lock.
+                // The second comparison keeps `is_oldest` valid: as long as that oldest key exists, it still
+                // holds the lock.
                 compare: vec![
                     txn::created_at(&key, own.create_revision),
                     txn::created_at(&oldest.key, oldest.create_revision),
@@ -136,8 +136,8 @@ impl<H: LockHost> LockWaiter<H> {
             let response = claim.session.write(request, &task_link).await?;
             if response.succeeded {
                 let written = txn::revision(response.header.as_ref());
-                // The claim records the key's create revision, and the revision of this write unless the key
-                // holds the lock.
+                // The claim records the key's create revision. It also records the revision of this write,
+                // unless the key holds the lock.
                 claim.take(created.unwrap_or(written), (!is_oldest).then_some(written));
             }
             Ok((response, claim))
@@ -170,15 +170,16 @@ impl<H: LockHost> LockWaiter<H> {
             let mut seen = self.session.txn(read).await?;
             let own = txn::read_at(&mut seen, 0)?.kvs.pop();
             let Some(own) = own.filter(|own| own.create_revision == self.revision) else {
+                // The key that this call wrote is gone, so the claim has nothing left to delete.
                 self.claim.keep();
                 return Err(Error::SessionExpired);
             };
             let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
                 // `controls` is true if only this member could delete the key, and has not begun to.
                 if !self.is_protected && !self.claim.controls(own.mod_revision) {
-                    // A call at another member has the same key. It must not delete the key when it is
-                    // canceled, and it may have returned with the lock already. After any further write,
-                    // neither member deletes it.
+                    // A call at another member shares this key, and may already have returned with the lock.
+                    // So neither call may delete the key when it is canceled. Rewriting the key ensures that:
+                    // after any further write, neither member deletes it.
                     let write = TxnRequest {
                         compare: vec![txn::modified_at(&self.key, own.mod_revision)],
                         success: vec![txn::touch(&self.key)],

@@ -1,8 +1,8 @@
 //! The requests that a lock or an election makes in the name of its client.
 //!
 //! As in etcd, they go through the KV and lease functions, so they are checked and proposed as if the client
-//! had sent them. A request that is rejected because other users changed meanwhile is retried, since the
-//! client of a long call should not notice that.
+//! had sent them. A request that is rejected because the auth revision has increased meanwhile is retried,
+//! since the client of a long call should not notice that.
 
 use std::sync::Arc;
 
@@ -53,7 +53,8 @@ impl<H: LockHost> Session<H> {
         Ok(Session { host: Arc::clone(host), call, identity })
     }
 
-    /// The lease that the client names, or a new one for 0.
+    /// Returns the ID `lease`, which the client has named. If that is 0, grants a new lease and returns its
+    /// ID.
     pub(super) async fn lease(&self, lease: i64) -> Result<i64, Error> {
         if lease != 0 {
             return Ok(lease);
@@ -102,9 +103,10 @@ impl<H: LockHost> Session<H> {
         }
     }
 
-    /// Proposes the transaction that creates or rewrites the client's key in a queue. Once it may be in a
-    /// log, this waits for the outcome even if the client is gone, because a key that is created after its
-    /// client got an error must be deleted.
+    /// Proposes the transaction that creates or rewrites the client's key in the queue of a lock or an
+    /// election. Once the transaction may be in a Raft log, this waits for the outcome even if the client is
+    /// gone, because a key that is created after its client got an error must be deleted. `link` connects
+    /// this work with the client's call, which may be canceled meanwhile.
     pub(super) async fn write(&self, request: TxnRequest, link: &CallerLink) -> Result<TxnResponse, Error> {
         let host = &*self.host;
         apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(nested)?;
@@ -187,7 +189,8 @@ impl<H: LockHost> Session<H> {
     pub(super) fn watch(&self, watchers: &[WatchCreateRequest]) -> H::Watch {
         let stream = Arc::clone(&self.host).open_watch();
         for request in watchers {
-            // The callback accepts any memory for the watchers, since the call has reserved it already.
+            // The last argument is asked whether there is memory for the watcher. It always agrees, since the
+            // call has reserved that memory already.
             watches::create(&*self.host, &stream, Ok(self.identity.clone()), request, |_| true);
         }
         stream

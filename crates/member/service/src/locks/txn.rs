@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::Error;
 
-/// Compares the revision at which `key` was created; 0 means a key that does not exist.
+/// The condition that `key` was created at `revision`. With revision 0, it holds if the key does not exist.
 pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -22,7 +22,7 @@ pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Compares the revision of the last change of `key`.
+/// The condition that `key` was last changed at `revision`.
 pub(crate) fn modified_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         target: CompareTarget::Mod.into(),
@@ -31,7 +31,7 @@ pub(crate) fn modified_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Compares the number of writes of `key` since it was created.
+/// The condition that `key` has this `version`, which is the number of its writes since it was created.
 pub(crate) fn has_version(key: &Bytes, version: i64) -> Compare {
     Compare {
         target: CompareTarget::Version.into(),
@@ -67,7 +67,8 @@ pub(crate) fn op_of(request: Operation) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// The range of the keys below a name: their prefix, and the first key after them.
+/// The `key` and `range_end` that select the keys *below* the name of a lock or an election: those with the
+/// prefix `name/`.
 pub(crate) fn below(name: &Bytes) -> (Bytes, Bytes) {
     let with = |last: u8| [name.as_ref(), &[last]].concat().into();
     // The range ends at the byte that follows the slash in byte order.
@@ -85,7 +86,7 @@ pub(crate) fn count(name: &Bytes) -> RequestOp {
     }))
 }
 
-/// The key below a name that was created first.
+/// A request for the oldest key below `name`, by creation revision.
 pub(crate) fn oldest(name: &Bytes) -> RangeRequest {
     let (key, range_end) = below(name);
     RangeRequest {
@@ -98,11 +99,12 @@ pub(crate) fn oldest(name: &Bytes) -> RangeRequest {
     }
 }
 
-/// The key below a name that was created last, but before `revision`.
+/// A request for the newest of the keys below `name` that were created before `revision`.
 pub(crate) fn last_before(name: &Bytes, revision: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend.into(),
-        // The bound is at least 1, because 0 would mean no bound. No key is created at revision 1.
+        // The bound is at least 1, because 0 would mean no bound. No key is created at revision 1, so the
+        // raised bound still matches nothing.
         max_create_revision: (revision - 1).max(1),
         ..oldest(name)
     }

@@ -17,13 +17,13 @@ use crate::ServiceHost;
 use crate::consensus::read_keys;
 use crate::leases::{RETRY_INTERVAL, request_from_leader};
 
-/// Batches can overlap: the next one is sent before the response to the last has arrived. This is the
-/// shortest time between two overlapping batches. If the leader responds within this time, the next batch is
-/// sent at once, so only one batch is in flight at a time.
+/// The shortest *gap*: the time for which the forwarder waits for a response before it sends the next batch
+/// of renewals anyway, so that two batches overlap. If the leader responds within the gap, the next batch is
+/// sent at once, and only one batch is in flight at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
-/// The gap after a batch grows by this much for each client request in it. Under high load, batches therefore
-/// stop overlapping and grow instead, which costs less CPU.
+/// The gap after a batch is at least this long for each client request in the batch. Under high load, batches
+/// therefore stop overlapping and grow instead, which costs less CPU.
 const GAP_PER_REQUEST: Duration = Duration::from_micros(500);
 
 /// The renewals that wait to be forwarded. Those that arrive soon after a batch was sent share the next
@@ -80,7 +80,7 @@ pub async fn forward(host: &impl ServiceHost) {
             forward_batch(host, batch).await;
             queue.0.lock().in_flight -= 1;
         });
-        // Each batch occupies a connection, so the gap grows with their number.
+        // Each batch occupies a connection, so the gap doubles with each batch in flight.
         let gap = gap.max(Duration::from_millis(1 << queue.0.lock().in_flight.min(16)));
         clock::timeout(host, gap.min(host.service().settings.election_timeout), in_flight.next()).await;
     }
@@ -129,14 +129,16 @@ async fn renew_during_round(host: &impl ServiceHost, ids: &[i64], limit: Duratio
         pending().await
     };
     let mut renewed = clock::race(drive_round, host.renew_at_leader(ids, Some(term), limit)).await?;
-    // The round completes only once this member has caught up. If this member lags, the renewal is repeated,
-    // and the leader runs the round instead.
+    // The round completes only once this member has caught up, so the wait for it is limited to the renewal's
+    // duration plus `RETRY_INTERVAL`. If the round has not succeeded by then, or the term has changed, the
+    // renewal is repeated, and the leader runs the round instead.
     clock::timeout(host, host.now() - began + RETRY_INTERVAL, round.as_mut()).await;
     if !matches!(round.take_output(), Some(Ok(()))) || host.status().term() != term {
         return host.renew_at_leader(ids, None, limit).await;
     }
-    // The leader may not yet have applied a revocation that a client already knows of. This member has, after
-    // its round, so it checks that each lease still exists.
+    // The leader may not yet have applied a revocation that a client already knows of. After its read round,
+    // this member has applied every such revocation. So this member checks that each renewed lease still
+    // exists.
     let lessor = host.shared().lessor.lock();
     for (id, renewed) in
         ids.iter().zip(&mut renewed).filter(|(_, renewed)| matches!(renewed, Renewed::For(_)))

@@ -6,7 +6,8 @@
 //! are smaller in proportion, so a second tenant that also writes too much is stopped as well. A margin is at
 //! most half the size of the tenant's old versions, so a database that is full of live keys slows no tenant.
 //!
-//! **Write rate.** A tenant's writes are measured in the index, so writes through other members count too.
+//! **Write rate.** A tenant's writes are measured by the growth of its versions in the store's in-memory
+//! index, so writes through other members count too.
 //!
 //! Under both limits, small writes have an allowance of their own, so that a Kubernetes control plane can
 //! still renew its Lease objects.
@@ -31,8 +32,8 @@ const BURST_SECONDS: f64 = 10.0;
 /// The most bytes of a small write. A Lease of Kubernetes has less than half of that.
 const SMALL_WRITE: u64 = 2_048;
 
-/// Sets the allowance for small writes: at that rate, they would fill the free space in this many seconds.
-/// Kubernetes compacts an old version within 600 seconds.
+/// When space is short, small writes are allowed at the rate that would fill the free space in this many
+/// seconds. That leaves time for Kubernetes, which compacts an old version within 600 seconds.
 const FILL_SECONDS: u64 = 1_800;
 
 /// The assumed number of members over which clients spread their writes. Each member sees only its own writes
@@ -47,8 +48,9 @@ pub(super) struct Attempt {
     pub(super) in_flight: u64,
     /// How long the write has been delayed so far.
     pub(super) waited: Duration,
-    /// The time that counts as already waited for the limit on space. It is [`LONGEST_WAIT`] if kept history
-    /// can still be removed.
+    /// The time that is credited against a delay for lack of space. Normally it equals `waited`. While
+    /// history that `--keep-history` retains can still be removed to free space, it is [`LONGEST_WAIT`], so
+    /// that only a refusal holds the write back.
     pub(super) waited_for_space: Duration,
     /// Whether a write rate applies.
     pub(super) has_rate: bool,
@@ -95,8 +97,8 @@ impl Throttle {
         tenant: &Tenant,
         attempt: &Attempt,
     ) -> Result<(), Limit> {
-        // The bytes in flight are multiplied by the members, and doubled: a fast member can admit a second
-        // round of writes before those of the others are applied.
+        // Each member is assumed to have as many bytes in flight as this one. The sum is doubled, because a
+        // fast member can admit a second batch of writes before the other members' writes are applied.
         let pending = attempt.bytes + 2 * MEMBERS * attempt.in_flight;
         let (limit, allowance) = if attempt.waited_for_space < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());

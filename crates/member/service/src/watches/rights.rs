@@ -23,10 +23,10 @@ const STEP: usize = 1_000;
 /// waits for the round to reach it.
 const STEP_BEFORE_SENDING: usize = 100;
 
-/// The users of one thread's watch streams.
+/// The users of one shard's watch streams, and the progress of the current round.
 pub struct WatchRights {
     reason: Arc<str>,
-    /// [`Auth::changes`] when the last round through all streams began.
+    /// The value of [`Auth::changes`], the counter of changes to users and roles, when the last round began.
     seen: u64,
     /// The number of streams that the round has not checked yet. They are the streams after `last` in ID
     /// order, wrapping around at the end.
@@ -38,7 +38,7 @@ pub struct WatchRights {
 }
 
 struct User {
-    /// [`Auth::changes`] when `readable` was determined.
+    /// The value of [`Auth::changes`] when `readable` was determined.
     seen: u64,
     readable: Readable,
     /// The number of the user's streams.
@@ -119,7 +119,9 @@ impl WatchRights {
         self.left == 0 && self.seen == auth.changes()
     }
 
-    /// Continues the check of a stream's watchers. True once it is complete.
+    /// Continues the check of a stream's watchers, and returns true once it is complete. `budget` is the
+    /// number of streams and watchers that may still be checked in this step, and is unrelated to the memory
+    /// budget.
     fn check(
         &mut self,
         auth: &Auth,

@@ -7,8 +7,8 @@
 //! - The browser's certificate identifies the user.
 //! - The entries of the change log (the `Log` RPC) include their [undo commands](super::undo).
 //!
-//! A browser presents its certificate for requests of any page. So each request must have the header
-//! `Cairn-Console`, which other origins cannot send: their preflight request is refused.
+//! A browser also presents its certificate for requests that a page of another site makes. So each request
+//! must have the header `Cairn-Console`, which other origins cannot send: their preflight request is refused.
 
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
@@ -112,10 +112,10 @@ pub(crate) fn is_for_log(request: &Request<()>) -> bool {
     request.uri().path().strip_prefix(json::PREFIX) == api::Method::Log.json_paths().first().copied()
 }
 
-/// Whether the connection appears to come directly from the browser, because a proxy's certificate must not
-/// sign in all of the proxy's clients. Browsers use HTTP/2 over TLS. A proxy that uses HTTP/2 too, and adds
-/// no header, is mistaken for a browser. That opens no new access: such a proxy could also forward gRPC
-/// calls, which are authenticated by its certificate anyway.
+/// Whether the connection appears to come directly from the browser. Only then does its certificate identify
+/// the user, because a proxy's certificate must not sign in all of the proxy's clients. Browsers use HTTP/2
+/// over TLS. A proxy that uses HTTP/2 too, and adds no header, is mistaken for a browser. That opens no new
+/// access: such a proxy could also forward gRPC calls, which are authenticated by its certificate anyway.
 fn is_direct(request: &Request<()>) -> bool {
     request.version() == Version::HTTP_2 && !has_proxy_header(request)
 }

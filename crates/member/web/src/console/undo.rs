@@ -38,15 +38,16 @@ fn add_commands(text: &[u8]) -> Option<String> {
 }
 
 fn undo(entry: &LogEntry) -> Option<Value> {
-    // The closure decides which key prefixes belong to Kubernetes: only its default one.
+    // The closure decides whether a key prefix is the `--etcd-prefix` of a Kubernetes API server. Only the
+    // default, `/registry/`, counts here.
     let mut command = Command::of_entry(entry, |root| root == kubernetes::ROOT.as_bytes())?;
     let note = match command.keys {
         // The command restores a whole Kubernetes Namespace or CustomResourceDefinition, and needs no note.
         Keys::Container(_) => None,
         // The entry is the revocation or expiry of a lease, and needs no note.
         _ if entry.lease != 0 => None,
-        // An entry that only deleted keys is undone like with the console's Undo button: the keys return with
-        // their leases, if those are still alive.
+        // All changes of the entry are deletions. As with the console's Undo button, the command restores the
+        // keys with their leases, if those leases are still alive.
         _ if entry.deleted == key_count(entry) => {
             command.flags.push("--include-leased".to_owned());
             Some(SKIPS_LOCKS)

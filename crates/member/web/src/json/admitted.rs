@@ -21,8 +21,9 @@ use crate::json::translate;
 /// A body of at most this many bytes needs no reservation.
 const MAX_UNRESERVED_BYTES: usize = 4 << 10;
 
-/// The copies of a request that exist at a time: as text, parsed and encoded, and later as an entry and in
-/// the WAL's buffer.
+/// The most copies of a request that exist at the same time. At first these are the JSON text, the parsed
+/// form and the encoded message. The log entry and the copy in the WAL's buffer come later, and replace the
+/// first two.
 const COPIES: usize = 3;
 
 /// Parsing this many bytes, of the text and of the parsed form together, costs about as much as visiting one
@@ -46,11 +47,12 @@ pub(super) async fn parse(
     kind: &MessageDescriptor,
     Text { bytes, parsed }: Text,
 ) -> Result<Bytes, Status> {
-    // `bytes` is the JSON text, and `parsed` an estimate of the memory that its parsed form needs.
+    // `bytes` is the JSON text, and `parsed` an estimate of the memory that its parsed form needs. `kind` is
+    // the type of the message.
     let length = bytes.len();
     let cost_in_keys = (bytes.len() + parsed) / BYTES_PER_KEY;
     if cost_in_keys <= LONG_PARSE_KEYS {
-        // Work below this cost is too short to be worth pacing.
+        // Work that costs less than `PACED_KEYS` is too short to be worth pacing.
         if cost_in_keys >= PACED_KEYS {
             Box::pin(budget.pace(client, cost_in_keys)).await;
         }
@@ -67,6 +69,7 @@ pub(super) async fn parse(
     let received = std::mem::take(&mut *reservation.lock());
     let mut permit =
         Box::pin(budget.enlarge_request(client, received, length, parsed)).await.map_err(refusal)?;
+    // A turn on a worker thread is the resource `Reads`. With 0 queued bytes, the wait for it is not refused.
     let turn = Box::pin(budget.reserve(Resource::Reads, client, cost_in_keys, 0)).await.map_err(refusal)?;
     let kind = kind.clone();
     let reservation = Arc::clone(reservation);

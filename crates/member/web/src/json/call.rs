@@ -2,7 +2,7 @@
 //!
 //! The budget counts the protobuf of a response, and hyper would buffer a mebibyte of its JSON for a client
 //! that does not read. So a response is converted in short steps, and only while the socket has room. Its
-//! piece of protobuf is kept meanwhile, which lets the budget see that the client holds memory.
+//! current piece of protobuf stays reserved meanwhile, so the budget sees that the client holds memory.
 //!
 //! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, and both begin with their length. So a
 //! response of several steps is converted twice, and the first pass only measures its text. If the response
@@ -33,7 +33,7 @@ use crate::json::{admitted, translate};
 /// The prefix of HTTP headers that are gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// As in etcd, marks calls of the gateway for the services.
+/// The header by which the services recognize a call from the gateway, as in etcd.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// The header in which a proxy in front of this member names the original client.
@@ -147,7 +147,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// The JSON of a response, or a part of that of a long one.
+/// The JSON text of a short response, or a part of the text of a long one.
 pub(super) struct Piece {
     pub(super) text: Vec<u8>,
     /// Whether this is the last piece of its response.
@@ -355,8 +355,8 @@ impl JsonResponses {
             else {
                 return Ok(None);
             };
-            // If the rest of the message is in `source`, both passes can run here. The current position is
-            // saved for the second pass.
+            // A message that is not complete in the buffer, but ends within `source`, has no preview. So the
+            // measuring pass begins here, and the current position is saved for the second pass.
             let is_unmeasured = self.needs_length() && self.measurement.is_none() && self.total.is_none();
             let ends_in_source = (buffered + 1..=buffered + self.source.len()).contains(&length);
             if is_unmeasured && ends_in_source {

@@ -26,8 +26,8 @@ type Stream = WebSocketStream<Metered>;
 /// The first byte of a frame that contains a whole text message: the FIN bit and the text opcode.
 const WHOLE_TEXT: u8 = 0x81;
 
-/// An extension of a call over a WebSocket. Through it, the response body announces the length of a message
-/// that it yields in several parts.
+/// An HTTP extension of a call that is made over a WebSocket. Through it, the response body announces the
+/// length of a message that it yields in several parts.
 #[derive(Clone, Default)]
 pub(super) struct LongFrame(Arc<Mutex<Option<usize>>>);
 
@@ -46,7 +46,7 @@ impl LongFrame {
 /// A WebSocket that one task reads and writes.
 pub(super) struct Duplex {
     stream: Mutex<Stream>,
-    /// The bytes of the open frame that are not written yet.
+    /// The remaining bytes of the frame that is being sent. 0 between frames.
     frame_bytes_left: AtomicUsize,
     /// Set once the client has sent a close frame or an invalid one. The library then responds with a close
     /// frame, after which no data may be sent.
@@ -65,10 +65,11 @@ impl Duplex {
             false => self.stream.lock().poll_next_unpin(context),
         });
         let next = next.await;
-        // The socket counts the bytes of the next message from zero.
+        // `Metered` counts the received bytes of each message to reserve its memory. This resets the count
+        // for the next message.
         self.stream.lock().get_mut().end_message();
-        // Anything but an ordinary message closes the socket. A refusal by the budget is the exception,
-        // because its error must still be sent.
+        // A close frame, an error or the end of the stream forbids further sending. A refusal by the budget
+        // is the exception, because its error must still be sent to the client.
         if !matches!(&next, Some(Ok(message)) if !message.is_close()) && !self.is_refused() {
             self.is_closing.store(true, Ordering::Relaxed);
         }
@@ -107,7 +108,8 @@ impl Duplex {
             }
             ready!(Pin::new(stream.get_mut()).poll_flush(context))?;
             self.frame_bytes_left.store(frame_bytes_left, Ordering::Relaxed);
-            // Wakes the task for its reader, which may have paused during the frame.
+            // `next` returns `Pending` during a frame without registering a waker. It runs in this same task,
+            // so waking the task lets it read again.
             context.waker().wake_by_ref();
             Poll::Ready(Ok(()))
         })

@@ -2,7 +2,7 @@
 //! with a decimal point or an exponent.
 //!
 //! `prost-reflect`, which parses requests, accepts neither. If it refuses a request, such values are
-//! rewritten in its form, and the request is parsed again.
+//! rewritten in the form that it accepts, and the request is parsed again.
 
 use prost_reflect::{Kind, MessageDescriptor};
 use serde_json::{Map, Value};
@@ -60,6 +60,7 @@ fn whole_number_digits(text: &str) -> Option<String> {
     let exponent: i32 =
         exponent.parse().ok().filter(|exponent| is_number && (-20..=20).contains(exponent))?;
     let mut digits = format!("{integer_part}{fraction}");
+    // The number of zeros to append. If it is negative, that many digits lie after the decimal point.
     let mut zeros = exponent - i32::try_from(fraction.len()).ok()?;
     while zeros < 0 {
         // Digits after the point must be zeros.

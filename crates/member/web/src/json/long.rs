@@ -11,7 +11,8 @@ use tonic::Status;
 /// A message of more than this many bytes is converted in pieces.
 pub(super) const LONG: usize = 4 << 10;
 
-/// The messages that have begun and not ended, the outermost first.
+/// Converts one long message. It holds the nested messages that have begun and not ended, the outermost
+/// first.
 pub(super) struct Converter(Vec<OpenMessage>);
 
 struct OpenMessage {
@@ -63,7 +64,8 @@ impl Converter {
         Converter(vec![OpenMessage::begin(kind, length, out)])
     }
 
-    /// Converts and removes the complete fields in `input`. Returns true once the message has ended.
+    /// Converts as much of `input` as possible, and removes the converted bytes from it. Returns true once
+    /// the message has ended.
     pub(super) fn convert(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool, Status> {
         out.reserve(2 * input.len());
         while let Some(open) = self.0.last_mut() {

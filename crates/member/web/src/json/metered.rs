@@ -17,7 +17,7 @@ pub(super) struct Metered {
     buffer: StreamBuffer,
     /// The bytes that were read since the last message ended.
     received: usize,
-    /// Whether the budget has had no room for a message. All further reads fail then.
+    /// Set once a message has not fitted into the budget. From then on, every read fails.
     is_refused: bool,
 }
 

@@ -64,8 +64,8 @@ const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     HeaderValue::from_static("application/grpc"),
 );
 
-/// The memory that is reserved for an open stream. It covers the stream's connection, which it rarely shares,
-/// and the text that waits for its client.
+/// The memory that is reserved for an open stream. It includes the memory of the connection, since a JSON
+/// stream usually has a connection to itself, and the JSON text that the client has not read yet.
 const STREAM_BYTES: usize = 48 << 10;
 
 /// The prefix of the paths in etcd's beta versions, which is still accepted.
@@ -126,6 +126,8 @@ impl Json {
         B::Error: std::error::Error + Send + Sync + 'static,
     {
         let path = request.uri().path();
+        // `refusal::whole` builds an error response with a complete body. `refusal::of_stream` builds the
+        // chunked form that etcd uses for streams.
         let Some(route) = path.strip_prefix(PREFIX).and_then(|path| ROUTES.find(path)) else {
             return refusal::whole(&Status::not_found("Not Found"));
         };
@@ -142,8 +144,8 @@ impl Json {
         }
         let responses = if route.method.kind() == MethodKind::BidiStream {
             let buffer = admission::StreamBuffer::new(&self.budget, request.extensions().get());
-            // Lease renewals get priority in the budget, so that the watchers of their connection cannot
-            // crowd them out.
+            // A bidirectional stream that is not a watch renews leases. Renewals get priority in the budget,
+            // so that the watchers of the same connection cannot crowd them out.
             let buffer = if route.method == api::Method::Watch { buffer } else { buffer.with_priority() };
             let buffer = match buffer.with_overhead(STREAM_BYTES) {
                 Ok(buffer) => buffer,

@@ -46,8 +46,9 @@ impl Results {
         let is_first = !std::mem::replace(&mut self.is_within_response, !is_last);
         let (opening, closing): (&[u8], &[u8]) =
             if self.is_stream { (b"{\"result\":", b"}\n") } else { (b"", b"") };
-        // The first piece of a long response carries its `total` length. That is announced, so that the
-        // response becomes one HTTP chunk or one WebSocket frame. A WebSocket message has no final newline.
+        // The first piece of a long response carries its `total` length. `begin` announces that length to the
+        // connection, so that all pieces of the response form one HTTP chunk or one WebSocket frame. The
+        // frame's length excludes the final newline, which a WebSocket message does not have.
         if let Some(total) = total
             && let Some(responses) = &self.responses
         {

@@ -119,7 +119,7 @@ impl WebSocket {
         let (sender, body) = Channel::new(1);
         let reading = std::pin::pin!(read(&socket, sender));
         // Through this extension, the response body announces the length of a message that it yields in
-        // several pieces.
+        // several pieces, so that `write` can send the pieces as one WebSocket frame.
         let long_frame = LongFrame::default();
         self.call.extensions_mut().insert(long_frame.clone());
         let responding = async {
@@ -153,19 +153,21 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
             sender = None;
         }
     }
-    // Reading has ended because the budget had no room for a message.
+    // `is_refused` is true if reading has ended because the budget had no room for a message.
     if let Some(sender) = sender.filter(|_| messages.is_refused()) {
-        // The call ends with this error, which closes the socket.
+        // The call ends with this error, and `write` then closes the socket. This function must not return
+        // meanwhile, because `serve` would drop the call before the error is sent.
         sender.abort(admitted::refusal(Overloaded));
         std::future::pending().await
     }
 }
 
-/// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the
-/// socket.
+/// Sends each response of a body as one WebSocket frame, since some clients parse frame by frame. Closes the
+/// socket after the last response.
 async fn write(mut body: Body, long_frame: &LongFrame, socket: &Duplex) {
     while let Some(frame) = body.frame().await {
-        // An error has cut a response short. Its frame must stay incomplete, so no close frame is sent.
+        // An error has cut a response short. The response's WebSocket frame must stay incomplete, so no close
+        // frame is sent.
         let Ok(frame) = frame else { return };
         let Ok(mut piece) = frame.into_data() else { continue };
         // The gateway ends each response of a stream with a newline, which a WebSocket message does not need.

@@ -7,8 +7,9 @@ use tonic::Status;
 /// these bytes.
 const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 
-/// The memory that parsing needs for an object or an array, and for each further field or element.
+/// The memory that parsing needs for a nested object or array, with its first field or element.
 const OBJECT_BYTES: usize = 768;
+/// The memory that parsing needs for each further field or element.
 const ITEM_BYTES: usize = 128;
 
 /// The text of a JSON value.
@@ -57,7 +58,8 @@ impl Splitter {
         self.buffer.extend_from_slice(piece);
     }
 
-    /// The bytes of the incomplete value, after [`Splitter::next`] has returned none.
+    /// The length so far of the incomplete value, in bytes. Valid after [`Splitter::next`] has returned
+    /// `None`.
     pub(super) fn incomplete(&self) -> usize {
         self.scanned
     }

@@ -1,6 +1,7 @@
 //! Converts messages to and from JSON, by protobuf's mapping: 64-bit numbers are strings, bytes are base64,
-//! enums are names. Fields may have their names in `proto/` or the lowerCamel forms. They are written with
-//! the names in `proto/`, and left out if they have their default value.
+//! enums are names. In the input, a field may have its name from the `.proto` file, or the lowerCamelCase
+//! form of that name. The output uses the names from the `.proto` file, and omits fields that have their
+//! default value.
 
 use hyper::body::Bytes;
 use prost_reflect::prost::Message as _;
@@ -13,7 +14,7 @@ use tonic::Status;
 use crate::json::lenient;
 use crate::json::long::malformed;
 
-/// Unknown fields and names of enums are ignored: they may be from a later version.
+/// Unknown fields and unknown names of enum values are ignored: they may be from a later version.
 const PARSE_OPTIONS: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
 /// Converts a JSON value to an encoded message. `serde_json` limits the depth of its nesting.
@@ -44,7 +45,8 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
     })
 }
 
-/// The beginning of an error message, which names the field whose value is refused, and the value.
+/// Parses `text` again to find the field whose value is invalid. Returns the beginning of an error message
+/// with that field's path and, if it is short, its value. Returns `None` if the field cannot be determined.
 fn describe_invalid_field(kind: &MessageDescriptor, text: &[u8]) -> Option<String> {
     /// The longest value that is shown, in bytes.
     const MAX_SHOWN_BYTES: usize = 100;

@@ -44,6 +44,7 @@ enum Fault {
     Killed,
     /// The member is killed behind a load balancer, which accepts connections and closes them.
     Balanced,
+    /// The member's connections stay open, but it reads and sends nothing.
     Frozen,
     /// The member responds to everything but renewals, as if it could not reach the leader.
     Isolated,
@@ -74,7 +75,7 @@ impl Case {
         let ttl = random.pick(&[5, 10, 30]);
         let zero = Instant::now();
         let begin = zero + TICK * random.below(600_u32);
-        // Without another member, only a short failure can be survived.
+        // With a single member, the lease survives only a failure that is shorter than its TTL.
         let length = if members == 1 { SECOND * ttl / 3 } else { SECOND * random.pick(&[2, 8, 40]) };
         Case {
             members,
@@ -245,7 +246,8 @@ async fn run(seed: u64) -> u64 {
         let create = WatchCreateRequest { start_revision: 1, ..Default::default() };
         let mut watch = Watch::new(&connect(), create, true);
         for revision in 1..(finish - case.zero).as_secs() as u32 {
-            // Pings find a frozen member within 16 seconds.
+            // Pings detect a frozen member within 16 seconds. With two seconds to spare, an event may be 18
+            // seconds late.
             let notice = timeout_at(case.zero + SECOND * (revision + 18), watch.next()).await;
             let notice = notice.unwrap_or_else(|_| panic!("revision {revision} is late: {case:?}")).unwrap();
             let found =
@@ -298,6 +300,7 @@ fn clients_survive_the_failure_of_a_member() {
     };
     let mut unknown = 0;
     let sample = testkit::seeds::each(0..200, |seed| unknown += run(seed));
-    // Runs further seeds if too few writes had an unknown outcome for the test to be meaningful.
+    // The test is meaningful only if some writes had an unknown outcome. `pursue` checks that count, and runs
+    // further seeds while it is zero.
     sample.pursue("writes with an unknown outcome", unknown, 10, run);
 }

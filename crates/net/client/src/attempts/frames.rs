@@ -31,8 +31,8 @@ fn frame(kind: u8, stream: u8, words: &[u32]) -> Vec<u8> {
     head.into_iter().chain(words.iter().flat_map(|word| word.to_be_bytes())).collect()
 }
 
-/// Responds to the first request on any connection with the frame `first`, and to later requests with
-/// nothing. The connection is closed after each request.
+/// Reads one request, and closes the connection. `requests` counts the requests of all connections. Only the
+/// first of them gets a response, which is the frame `first`.
 async fn serve(mut socket: TcpStream, first: Vec<u8>, requests: Arc<AtomicUsize>) -> io::Result<()> {
     socket.write_all(&frame(SETTINGS, 0, &[])).await?;
     let mut preface = [0; 24];
@@ -95,9 +95,10 @@ async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -
     if !preface.starts_with(b"PRI") {
         return Ok(());
     }
-    // h2 resets a stream that depends on itself, and continues with the IDs after it.
-    let used = (i32::MAX - 6).to_be_bytes();
-    let skip = [&[0, 0, 5, PRIORITY, 0][..], &used, &used, &[0]].concat();
+    // This PRIORITY frame makes a stream with a high ID depend on itself. The client's HTTP/2 library, h2,
+    // resets that stream, and continues with the IDs after it.
+    let high_id = (i32::MAX - 6).to_be_bytes();
+    let skip = [&[0, 0, 5, PRIORITY, 0][..], &high_id, &high_id, &[0]].concat();
     socket.write_all(&[frame(SETTINGS, 0, &[]), skip].concat()).await?;
     loop {
         socket.read_exact(&mut head).await?;

@@ -2,7 +2,8 @@
 //!
 //! Ordinary clients that connect before the process serves must simply wait: a refusal would fail their
 //! requests, and a handshake would make them prefer this process to one that serves. So this handler peeks at
-//! the first bytes, and hands the connections that still wait, unread, to the listener once that listens.
+//! the first bytes of a connection, and responds only to the requests in the table. When the port's real
+//! listener starts, the handler passes it all other connections, unread.
 //!
 //! | first bytes | gets a response |
 //! |---|---|
@@ -51,6 +52,7 @@ const CAPACITY: usize = 1024;
 pub(super) struct NotReadyHandler {
     /// Dropping this sender stops the thread.
     open: Option<watch::Sender<()>>,
+    /// The thread, which is named "lobby". It returns the connections that still wait.
     thread: Option<JoinHandle<io::Result<Vec<Incoming>>>>,
 }
 
@@ -122,7 +124,8 @@ async fn hold(
     let (socket, mut acceptor) = incoming.into_tokio().ok()?;
     if let Some(waited) = while_open(&mut closed, wait_until_handled(&socket, patient_until)).await {
         waited.ok()?;
-        // The handshake is the port's own, so a port that requires a certificate requires it here too.
+        // The handshake uses the port's own TLS settings, so a port that requires a client certificate
+        // requires it here too. On a port without TLS, `accept` does no handshake.
         let http1 = acceptor.for_http1();
         // The handshake gets a duplicate of the socket, so that the original can still be handed to the
         // listener.

@@ -11,8 +11,8 @@ use tonic::body::Body;
 
 use super::message::write_plain;
 
-/// Wraps a response so that, once the future `end` completes, its body stops and its trailers carry that
-/// status.
+/// Wraps a response so that, once the future `end` completes, its body stops and its trailers carry the
+/// status that `end` has returned.
 pub fn cut_short(
     response: Response<Body>,
     end: impl Future<Output = Status> + Send + 'static,

@@ -75,7 +75,8 @@ pub(crate) fn exceeded_response() -> Response<Body> {
     response
 }
 
-/// Ends a stream of responses at `deadline`.
+/// Binds a response to `deadline`: if its stream of messages is still open then, the stream ends with the
+/// status [`exceeded`].
 pub fn bind(response: Response<Body>, deadline: Instant) -> Response<Body> {
     cut_short(response, async move {
         tokio::time::sleep_until(deadline.into()).await;

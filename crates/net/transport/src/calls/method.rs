@@ -70,7 +70,7 @@ pub fn code_in(headers: &HeaderMap) -> Code {
     headers.get(Status::GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The counters of a method's messages, which streams count themselves.
+/// The counters of a method's messages. For a streaming RPC, the code that serves the stream increments them.
 #[derive(Clone)]
 pub struct Messages {
     /// The messages received from clients.

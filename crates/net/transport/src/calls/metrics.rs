@@ -24,8 +24,8 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 
 /// Calls by method, and by method and code.
 ///
-/// All counters exist from the start, those of failures too: Prometheus' `increase()` misses the first
-/// failure of a counter that is created by it.
+/// All counters exist from the start, those of failures too. If a counter were created only at its first
+/// failure, Prometheus' `increase()` would miss that failure.
 pub struct RpcMetrics {
     methods: HashMap<&'static str, Arc<MethodCounters>>,
     requests: VersionCounters,
@@ -37,7 +37,7 @@ const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version")
 /// Calls by the client's version of the API.
 struct VersionCounters {
     all: IntCounterVec,
-    /// For clients without a valid version: unary calls and streams.
+    /// The counters for clients without a valid version: one for unary calls, and one for streams.
     unknown: [IntCounter; 2],
     /// The counters of each known version. Their number is bounded, since each version is a time series and
     /// clients may send any.
@@ -208,8 +208,8 @@ impl Call<'_> {
         self.end(Code::Ok, None);
     }
 
-    /// Counts a call with its response. A unary or refused call is counted now, with the code in its headers.
-    /// An open stream is counted when its body ends.
+    /// Counts a call with its response. A unary call, or a stream that has failed before it opened, is
+    /// counted now, with the code in its headers. An open stream is counted when its body ends.
     pub fn finish(mut self, mut response: http::Response<Body>) -> http::Response<Body> {
         // Removes the needless percent-encoding that tonic applies to the status message.
         write_plain(response.headers_mut());
@@ -219,7 +219,8 @@ impl Call<'_> {
             self.end(code_in(response.headers()), Some(response.headers()));
             return response;
         };
-        // A server stream has exactly one request. Bidirectional streams count their own.
+        // A server stream has exactly one request, which is counted here. A bidirectional stream counts each
+        // of its requests as it arrives.
         method.messages.received.inc_by(method.is_server_stream().into());
         let method = Arc::clone(method);
         let began = self.began;
@@ -243,7 +244,7 @@ impl Call<'_> {
             method.messages.received.inc();
         }
         if is_unary {
-            // The Go middleware counts a refusal as a message, too.
+            // The Go middleware counts one sent message even if the call has failed.
             method.messages.sent.inc();
         }
         method.handled(code, took);
@@ -259,7 +260,8 @@ impl Call<'_> {
     }
 }
 
-/// Logs a call: a warning if it was slow.
+/// Logs a call. If debug logging is on, every call is logged at that level. Otherwise only a slow call is
+/// logged, as a warning.
 fn log_call(name: &str, took: Duration, slow: Duration, remote: Option<SocketAddr>, stats: &Stats) {
     let start = SystemTime::now() - took;
     let remote = remote.map_or_else(|| "No remote client info.".to_owned(), |remote| remote.to_string());

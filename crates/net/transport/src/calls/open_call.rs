@@ -60,6 +60,7 @@ impl http_body::Body for OpenCall {
     ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         let mut frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(trailers) = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.trailers_mut()) {
+            // Removes the needless percent-encoding that tonic adds to `grpc-message`.
             write_plain(trailers);
         }
         match &frame {
@@ -92,8 +93,8 @@ impl Drop for OpenCall {
     }
 }
 
-/// Counts the gRPC messages in a body, whatever its frames. Five bytes precede each message: whether it is
-/// compressed, and its length.
+/// Counts the gRPC messages in a body, however the messages are split across frames. Five bytes precede each
+/// message: whether it is compressed, and its length.
 #[derive(Default)]
 struct MessageCounter {
     prefix: [u8; 5],
@@ -103,7 +104,8 @@ struct MessageCounter {
 }
 
 impl MessageCounter {
-    /// How many messages begin in the next bytes. A message counts once its length is known.
+    /// Consumes `data`, the next bytes of the body, and returns the number of messages whose five-byte prefix
+    /// is completed in it.
     fn count_messages(&mut self, mut data: &[u8]) -> u64 {
         let mut begun = 0;
         loop {

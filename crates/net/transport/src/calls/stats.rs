@@ -1,7 +1,8 @@
 //! The details that the server log has for a slow call: the request, and the sizes of request and response.
 //!
-//! A call's service knows these, but [`Call::finish`](super::Call::finish) alone knows the whole duration. So
-//! it gets them from the call's [`Observer`](super::Observer).
+//! The service that handles a call knows these details, but only [`Call::finish`](super::Call::finish) knows
+//! the call's whole duration, and thus whether it was slow. So `finish` gets the details from the call's
+//! [`Observer`](super::Observer).
 
 /// The counts and sizes of a call. Each is -1 if it is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -24,14 +24,15 @@ pub struct RequestBody {
 /// The source of the data after `first`.
 enum Rest {
     Nothing,
-    /// An open stream, the bytes that are left of its `content-length`, and the widening of its window that
-    /// is still owed to it. A stream begins with a narrow window, which is widened once its body is really
-    /// being read.
+    /// An open stream, and the bytes that are left of its `content-length`. A stream begins with a small
+    /// window, which is enlarged once the handler reads the body. The third field tracks that enlargement,
+    /// and is `None` after it.
     Http2(RecvStream, Option<u64>, Option<Owed>),
     Http1(Box<Incoming>),
 }
 
-/// Reads the next data of a stream, and returns their bytes to its window.
+/// Reads the next data of a stream, and releases as many bytes of its window, so that the client can send
+/// more.
 fn poll_data(stream: &mut RecvStream, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
     stream.poll_data(context).map_ok(|data| {
         // This fails only if the stream has ended.
@@ -51,7 +52,7 @@ impl RequestBody {
         if let Rest::Http2(stream, ..) = &mut self.rest { stream.flow_control().used_capacity() } else { 0 }
     }
 
-    /// Puts data that were already read back in front of the body.
+    /// Prepends data that were already read from the body, so that they are read again.
     pub(crate) fn put_back(&mut self, mut data: Vec<u8>) {
         data.extend_from_slice(&self.first);
         self.first = data.into();
@@ -95,8 +96,8 @@ impl http_body::Body for RequestBody {
             Rest::Http2(stream, left, owed) => Poll::Ready(ready!(poll_data(stream, context)).map(|data| {
                 let data = data.map_err(io::Error::other)?;
                 *left = left.map(|left| left.saturating_sub(data.len() as u64));
-                // `grant_after` counts the bytes, and returns true once it has widened the window. Nothing is
-                // owed after that.
+                // `grant_after` counts the bytes that were read, and returns true once it has enlarged the
+                // window. `owed` is then cleared.
                 owed.take_if(|owed| owed.grant_after(data.len(), stream));
                 Ok(Frame::data(data))
             })),

@@ -23,8 +23,8 @@ use crate::frames::{Frames, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE};
 const INITIAL_WINDOW_SIZE: u8 = 4;
 
 /// A stream gets its credit once this many bytes were read from it. A request that has to wait for memory
-/// stops being read before this point, so it gets no credit. The narrowest window is larger, so every stream
-/// that is being read reaches this point.
+/// stops being read before this point, so it gets no credit. Even the narrowest window is larger than this
+/// amount, so a client can send these bytes without the credit.
 const GRANT_AFTER_BYTES: usize = 2 * MAX_FRAME_SIZE;
 
 /// The credit of the streams of a connection.
@@ -47,7 +47,8 @@ impl Credit {
     }
 }
 
-/// The credit that a stream has not received yet.
+/// Tracks a stream that has not received its credit yet. `read` counts the bytes that were read from the
+/// stream.
 pub(super) struct Owed {
     credit: Arc<Credit>,
     read: usize,
@@ -133,7 +134,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Crediting<T> {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// h2 flushes whenever its task is polled, and only after whole frames and header blocks.
+    /// Also sends the waiting WINDOW_UPDATE frames. A flush is the right place for them: h2 flushes whenever
+    /// its task is polled, and only after whole frames and header blocks, which no other frame may interrupt.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.is_withheld && this.frames.is_between() {

@@ -26,7 +26,8 @@ pub struct RequestHead {
 }
 
 impl RequestHead {
-    /// What the handler derives from this head and its connection. `derive` runs for the first request only.
+    /// Returns a value that the handler computes from this head and its connection. `derive` runs only for
+    /// the first request with this head, and later requests get the cached value.
     ///
     /// # Panics
     /// An earlier call of this method used another type `T`.

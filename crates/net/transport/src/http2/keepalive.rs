@@ -20,8 +20,9 @@ pub(super) struct Keepalive {
     timer: Pin<Box<Sleep>>,
     /// The connection's account, which counts the bytes that it has received.
     connection: Connection,
-    /// The bytes that the connection has received, and when their number last changed.
+    /// The connection's count of received bytes at the last poll.
     received_bytes: u64,
+    /// When `received_bytes` last changed.
     last_seen: Instant,
     /// Whether the client has been silent for `interval`, so that the timer now runs for `timeout`.
     is_overdue: bool,
@@ -30,7 +31,7 @@ pub(super) struct Keepalive {
 }
 
 impl Keepalive {
-    /// None if the settings disable it.
+    /// Returns `None` if the settings disable keep-alive pings.
     pub(super) fn new(pings: PingPong, settings: &Http2, connection: &Connection) -> Option<Keepalive> {
         let interval = settings.keepalive_interval;
         let timeout = settings.keepalive_timeout;

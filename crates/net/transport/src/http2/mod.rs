@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `streams`, `wakers` | run the requests of a connection, with their deadlines |
 //! | `head`, `body` | the parts of a request; equal heads are shared |
-//! | `response` | sends a response as the windows allow, and counts it while the client does not read |
+//! | `response` | sends a response as the windows allow, and counts its memory while the client does not read |
 //! | `credit` | widens the window of a stream that is being read |
 //! | `keepalive` | pings a silent client |
 
@@ -90,7 +90,8 @@ pub(crate) async fn serve(
     let mut received_at_goaway = None;
     let mut streams = Streams::new(handler, client, protocols, Arc::clone(&credit));
     let mut requests = VecDeque::new();
-    // Ready with false once the connection has ended, and with true if it has more to do.
+    // A turn is the connection's work until it yields. The closure is ready with false once the connection
+    // has ended, and with true if the connection has more to do after yielding.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
             connection.graceful_shutdown();
@@ -101,9 +102,10 @@ pub(crate) async fn serve(
         loop {
             // Requests that wait for memory (`Resource::Queue`) stay unread. The connection's window grows by
             // their bytes, so that they do not block other streams.
-            let wanted = CONNECTION_WINDOW + account.held(Resource::Queue).min(MAX_WINDOW_GROWTH) as u32;
-            if std::mem::replace(&mut window, wanted) != wanted {
-                connection.set_target_window_size(wanted);
+            let target_window =
+                CONNECTION_WINDOW + account.held(Resource::Queue).min(MAX_WINDOW_GROWTH) as u32;
+            if std::mem::replace(&mut window, target_window) != target_window {
+                connection.set_target_window_size(target_window);
             }
             // This reads and writes the socket.
             while let Poll::Ready(next) = connection.poll_accept(context) {
@@ -111,7 +113,8 @@ pub(crate) async fn serve(
                 requests.push_back(request.map_err(io::Error::other)?);
             }
             // For a client that sends long requests, the budget may widen the windows of streams: to
-            // `initial` for every stream, and to `wide` for one that is being read. Both are 0 until then.
+            // `initial` for every stream, and to `wide` for one that is being read. Both are 0 until the
+            // budget does so.
             let Windows { initial, reading: wide } = account.windows();
             // `set_initial_window_size` fails until the client has acknowledged the first settings, and is
             // then retried in a later turn.
@@ -134,7 +137,8 @@ pub(crate) async fn serve(
             if let Some(keepalive) = &mut keepalive {
                 keepalive.poll(context, now)?;
             }
-            // If an expired call sends a response here, h2 wakes this task to write it.
+            // This ends the calls whose deadline has passed. If such a call queues a response, h2 wakes this
+            // task to write it.
             streams.poll_timer(context);
             // `sleep` returns true if no stream can proceed, and then registers this task to be woken.
             if requests.is_empty() && streams.sleep(context) {

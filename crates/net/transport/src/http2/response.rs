@@ -29,7 +29,7 @@ use crate::calls;
 /// responses wait in the [`Backlog`].
 const MAX_BUFFERED: usize = 64 << 10;
 
-/// The memory of a stream with an unsent response, beside that response.
+/// The memory that a stream with an unsent response occupies in addition to the response's bytes.
 const STREAM_BYTES: usize = 1 << 10;
 
 /// A body yields to other streams once it has sent both this many frames and [`BYTES_PER_TURN`] bytes, so
@@ -48,8 +48,8 @@ pub(super) struct Backlog {
     /// The number of waiting responses for which the budget had no room.
     excess: usize,
     /// Whether the client has read from any waiting response since the last tick, which is the check for
-    /// stalled clients that runs once a second. The responses share the connection's window, so that counts
-    /// as progress for all.
+    /// stalled clients that runs once a second. The responses share the connection's window, so a read from
+    /// one of them counts as progress for all of them.
     pub(super) has_moved: bool,
     /// The bytes of the short responses that h2 buffers.
     buffered: Arc<AtomicUsize>,
@@ -164,7 +164,8 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Begins the response of a successful call. None if the client has reset the stream.
+    /// Begins the response of a successful call, whose only message is `data`. None if the client has reset
+    /// the stream.
     pub(super) fn message(respond: &mut SendResponse<Bytes>, data: Bytes) -> Option<Sender> {
         let mut head = Response::new(());
         head.headers_mut().insert(CONTENT_TYPE, const { HeaderValue::from_static(calls::CONTENT_TYPE) });
@@ -250,8 +251,8 @@ impl Sender {
         }
     }
 
-    /// Passes only as much of `data` to h2 as the windows allow, so that the rest can be dropped. Each call
-    /// of this method starts a new DATA frame.
+    /// Passes only as much of `data` to h2 as the windows allow. The rest stays here, where it can be dropped
+    /// if the response is canceled. Each call of this method starts a new DATA frame.
     fn send(
         &mut self,
         slot: usize,

@@ -2,7 +2,8 @@
 //!
 //! Each stream occupies a *slot* of a vector, which has its waker. The future of a gRPC call lives in a
 //! *cell*, a heap allocation that the next call reuses. One timer serves all deadlines: it is set for the
-//! earliest, and usually finds that this call has completed long ago.
+//! earliest deadline, and is not reset when that call completes. So the timer usually finds no expired call
+//! when it fires.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,11 +28,11 @@ use super::wakers::{SlotWaker, Woken};
 use crate::calls::{self, deadline};
 use crate::handler::{self, Client, GrpcRequest, Protocols, Reply, RequestHandler};
 
-/// The interval at which unsent responses are checked and spare memory is freed, while there is any of
-/// either.
+/// The interval of *ticks*, at which unsent responses are checked and spare memory is freed. There are no
+/// ticks while the connection has neither.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The free slots that an idle connection keeps.
+/// Up to this many free slots or empty cells are not worth a tick to free them.
 const SPARE_SLOTS: usize = 2;
 
 /// A request that h2 has accepted.
@@ -235,7 +236,8 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         }
     }
 
-    /// Returns false if a stream can proceed. Otherwise the task is woken when one can.
+    /// Prepares the connection's task to sleep. Returns false if it must not, because a stream can proceed.
+    /// After true, the task is woken once a stream can proceed.
     pub(super) fn sleep(&self, context: &Context<'_>) -> bool {
         self.ready.is_empty() && !self.backlog.has_turn() && self.woken.sleep(context.waker())
     }

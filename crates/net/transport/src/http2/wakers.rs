@@ -36,15 +36,15 @@ impl Woken {
         ready.append(&mut state.slots);
     }
 
-    /// Registers `task` to be woken with the next slot. Returns false if a slot is woken already, so that the
-    /// task must not sleep.
+    /// Registers `task` to be woken as soon as any slot is woken. Returns false if a slot is woken already,
+    /// in which case the task must not sleep.
     pub(super) fn sleep(&self, task: &Waker) -> bool {
         let mut state = self.0.lock();
         state.task = state.slots.is_empty().then(|| task.clone());
         state.task.is_some()
     }
 
-    /// Frees the spare capacity of the list.
+    /// Frees the spare capacity of the queue of woken slots.
     pub(super) fn trim(&self) {
         self.0.lock().slots.shrink_to_fit();
     }

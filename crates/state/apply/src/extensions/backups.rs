@@ -1,12 +1,13 @@
 //! What a cluster remembers about its backups: where they are, and how they are protected.
 //!
-//! The record is replicated state, so new leaders, replicas, snapshots and restored clusters have it too.
-//! Each member records its own flags when it starts. A consistency check that finds a diverged member records
-//! that. The leader records the location and the policy. The crate `backup` has the rules that use the
-//! record.
+//! In this module, *the record* is a [`Record`], not an encoded `KeyValue`. It is replicated state, so new
+//! leaders, replicas, snapshots and restored clusters have it too. Each member records its own flags when it
+//! starts. A consistency check that finds a diverged member records that. The leader records the location and
+//! the policy. The crate `backup` has the rules that use the record.
 //!
-//! Members of etcd and of release 0.8.0 skip these entries. So the record is not compared between members,
-//! and the leader proposes the location and the policy again before each full backup.
+//! Members that run etcd or Cairn 0.8.0 skip the log entries that change the record. So the record is not
+//! compared between members, and the leader proposes the location and the policy again before each full
+//! backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub struct Record {
     /// Where the last leader has written backups.
     pub location: Option<Location>,
     /// True if the leader that recorded `location` belonged to the cluster from which this one was restored
-    /// or promoted, which may run on other machines.
+    /// or promoted. That leader may have run on other machines than this cluster.
     pub is_location_inherited: bool,
     /// How the last leader has protected the backups.
     pub policy: Policy,

@@ -1,13 +1,13 @@
 //! The incarnation of a cluster, and the fence of a promotion.
 //!
-//! A cluster ID is derived from flags, so a restored, forced or recreated cluster has the ID of the source
+//! A cluster ID is derived from flags, so a restored, forced or recreated cluster has the ID of the original
 //! cluster but a different log. The *incarnation* is a random number in the replicated state that
 //! distinguishes them. A cluster gets an incarnation when its first replica connects. A restore and a
 //! conversion from etcd drop it, and `--force-new-cluster` and a promotion replace it.
 //!
-//! A *planned promotion* first raises a fence in the source cluster, which stops its writes. It then either
-//! lifts the fence again, or *hands over* to the replica, which is final. A *failover* is a promotion while
-//! the source cluster is unreachable.
+//! A *planned promotion* first raises a fence in the *source cluster*, the one that the replica copies. The
+//! fence stops that cluster's writes. It then either lifts the fence again, or *hands over* to the replica,
+//! which is final. A *failover* is a promotion while the source cluster is unreachable.
 //!
 //! ```text
 //!             Raise                    HandOver
@@ -16,16 +16,16 @@
 //!              Lift
 //! ```
 //!
-//! A replica keeps the revisions of its source only after it has applied the `HandOver` that names its new
-//! incarnation. The log orders that entry against every `Lift` and against the entries of other replicas, so
-//! at most one side accepts writes. Each change carries the number of its fence, so a delayed change has no
-//! effect on a later fence.
+//! A promoted replica continues the revision numbers of its source only if it has applied the `HandOver` that
+//! names its new incarnation. The log orders that entry against every `Lift` and against the entries of other
+//! replicas, so at most one side accepts writes. Each change carries the number of its fence, so a delayed
+//! change has no effect on a later fence.
 //!
 //! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the
 //! first state of the next incarnation from its own data and a small [`Succession`].
 //!
-//! After a failover, the members raise the fence themselves once they reach the promoted replica. No handover
-//! follows it.
+//! After a failover, the members of the source cluster raise the fence themselves once they reach the
+//! promoted replica. No handover follows such a fence.
 
 use api::cairnpb::{ChangeFence, FenceAction};
 use backend::{Table, TableOp};
@@ -176,8 +176,8 @@ impl Lineage {
     }
 }
 
-/// Whether `op` writes the lineage. Members that ran etcd or an earlier release at the time do not write that
-/// row, so the running sum ignores it.
+/// Whether `op` writes the lineage's row. The running sum ignores that row, because a member that applies the
+/// same entry with etcd or with an earlier release does not write it.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key == ROW
 }

@@ -1,6 +1,7 @@
-//! Begins the next incarnation of a cluster: at the promoted replica, at the processes that follow it with
-//! their own data, and at a member with `--force-new-cluster`. A [`Succession`] describes the first state of
-//! the new incarnation: its only member, and its Raft index and term.
+//! Begins the next incarnation of a cluster: at the promoted replica, at the members and replicas of the old
+//! cluster that keep their data and continue as replicas of the new one, and at a member with
+//! `--force-new-cluster`. The old cluster is called the *source*. A [`Succession`] describes the first state
+//! of the new incarnation: its only member, and its Raft index and term.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::state_sum::StateSum;
 
 /// How far the new incarnation's Raft index is ahead of the source's; [`TERM_GAP`] is the same for the term.
 /// The fenced source still appends entries for elections and logins, and its other replicas can switch to the
-/// new cluster only if that is ahead of them.
+/// new cluster only if the new cluster's index and term are ahead of theirs.
 const INDEX_GAP: u64 = 1_000_000_000;
 const TERM_GAP: u64 = 1_000;
 
@@ -73,8 +74,9 @@ impl Machine {
             index: index.0 + INDEX_GAP,
             term: term.0 + TERM_GAP,
         };
-        // The common rules for recoveries decide whether the revisions continue. They do only if the source
-        // has handed over to this incarnation, which then has every write.
+        // `decide` has the rules that restores, forced starts and promotions share. For a promotion, the
+        // revisions continue without a bump only if the source has handed over to this incarnation, which
+        // then has every write.
         let decision = decide(RecoveryFacts {
             recovery_kind: RecoveryKind::Promotion,
             surviving: Surviving::Nothing,
@@ -161,8 +163,9 @@ impl Machine {
             lineage.row(),
             old.backups.clone().promoted(is_copy).row(),
         ]);
-        // The members that raised the alarms are gone and cannot clear them, so they are deleted. CORRUPT
-        // stays unless the promotion was planned, since only a planned promotion has verified the data.
+        // The alarms are deleted, because the members that raised them are gone and cannot clear them.
+        // CORRUPT is deleted only after a handover (`is_continuous`), since only such a promotion has
+        // verified the data.
         let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
         // The type `None` selects all alarms.
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);

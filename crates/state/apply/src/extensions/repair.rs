@@ -1,10 +1,11 @@
 //! Repairs: members that the cluster has removed in order to add them again without their damaged data.
 //!
-//! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value
-//! of the removed member's row. etcd ignores both the context and that value, so it applies the same change
-//! and writes a row with the same key. For that reason a repair never decides how an entry is applied; only
-//! the leader reads it, to decide what it proposes next. The member returns under a new ID, as the
-//! *successor*. The progress of a repair follows from the member list:
+//! A repair begins with an ordinary configuration change that removes the member, and whose `context` is a
+//! [`Repair`]. That context is stored as the value of the member's row in the table of removed members. etcd
+//! ignores both the context and that value, so it applies the same removal and writes a row with the same
+//! key. Since etcd members do not know of the repair, it must not affect how an entry is applied; only the
+//! leader reads it, to decide what it proposes next. The member returns under a new ID, as the *successor*.
+//! The progress of a repair follows from the member list:
 //!
 //! | the successor is | the repair |
 //! |---|---|
@@ -52,9 +53,11 @@ impl Cluster {
     /// The repair that is in progress, with the id of the member that it has removed.
     pub fn unfinished_repair(&self) -> Option<(u64, &Repair)> {
         let is_unfinished = |repair: &Repair| match self.members.get(&repair.successor) {
-            // A successor that is still a learner is finished only if it replaces a learner and has started.
+            // While the successor is a learner, the repair is finished only if the removed member was a
+            // learner too, and the successor has started (published its name).
             Some(successor) => successor.is_learner && !(repair.is_learner && successor.has_started()),
-            // The operator may have given the address to another member in the meantime.
+            // The successor has yet to be added, unless it was removed again, or the operator has meanwhile
+            // given one of its peer URLs to another member.
             None => {
                 let mut urls = self.members.values().flat_map(|member| &member.peer_urls);
                 !self.removed.contains(&repair.successor) && !urls.any(|url| repair.peer_urls.contains(url))

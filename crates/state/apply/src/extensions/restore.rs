@@ -29,13 +29,14 @@ use crate::shared::Shared;
 pub struct Restored {
     /// The index and term after which the log begins, and the raft configuration.
     pub meta: SnapshotMeta,
-    /// The new compacted revision, if revisions were raised.
+    /// The revision after a bump, which is also the new compacted revision. None without a bump.
     pub bumped_to: Option<i64>,
 }
 
 impl Restored {
-    /// Opens the restored state for reading. With `rows`, the index from before the restore, no second index
-    /// is built, and leases do not list their keys.
+    /// Opens the restored state for reading. `rows` is the in-memory index of `mvcc`, if the caller has built
+    /// it before the restore. That index is then reused, and the leases of the opened state do not list their
+    /// keys.
     ///
     /// # Errors
     /// Those of [`Machine::open`].
@@ -51,7 +52,7 @@ impl Restored {
 ///
 /// `bump` raises the revision by this amount and compacts everything before. So clients that have seen later
 /// revisions than the backup's do not see different data at the same revisions, and their watches are
-/// canceled. A cluster that keeps history compacts only for its clients.
+/// canceled. With `--keep-history`, only the floors are raised, and the history stays.
 ///
 /// # Errors
 /// The body is damaged or of a cluster with a later version, the disk failed, or the revision would be too
@@ -65,8 +66,8 @@ pub fn restore(
     restore_received(backend, backend.receive_anew(body)?, members, bump, &Policy::default())
 }
 
-/// As [`restore`], for a state that is on disk already and has no Raft index yet. `policy` is that of the
-/// newest backups at the location from which the state was read.
+/// As [`restore`], for a state that is on disk already and has no Raft index yet. `policy` is the backup
+/// policy (encryption and retention) of the newest backups at the location from which the state was read.
 ///
 /// # Errors
 /// Those of [`restore`].
@@ -100,7 +101,8 @@ pub fn restore_received(
         // etcd's restore writes the same row, so members restored by either have equal hashes.
         backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
         let last = newest.max(compacted).max(1);
-        // Makes the revisions before the new one compacted: for clients only if history is kept, else really.
+        // The revisions before the new one become compacted. With `--keep-history`, only the floors are
+        // raised instead.
         ops.extend(Tenancy::load(backend)?.skip_revisions(compacted, last, revision));
     }
     ops.extend(members.iter().map(cluster::member_row));

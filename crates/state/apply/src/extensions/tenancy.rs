@@ -14,9 +14,10 @@
 //!
 //! Invariants:
 //! - A floor never falls, whatever happens to its tenant.
-//! - Nothing here changes what another entry does. Floors and quotas are enforced before the log
-//!   (`service/floors.rs`, `service/tenants.rs`), and [`StateChange`] is an empty checkpoint of leases to
-//!   etcd. So etcd can read every log, snapshot and backup, and its keys cannot diverge.
+//! - Nothing here changes what another entry does. Floors and quotas are enforced before a request is
+//!   proposed (`service/floors.rs`, `service/tenants.rs`). The log entry that changes them, a
+//!   [`StateChange`], is encoded so that etcd reads it as an empty checkpoint of leases. So etcd can read
+//!   every log, snapshot and backup, and its keys cannot diverge.
 
 mod overlaps;
 mod tenants;
@@ -150,8 +151,8 @@ impl Tenancy {
     /// `--keep-history`, and is either below all floors, or below some floor and older than [`FLOOR_HOLD`].
     /// `revision_ago` maps an age to the revision that was current at that time, if that is known.
     ///
-    /// `has_retention` means that automatic compaction raises the shared floor. No tenant's compaction passes
-    /// that floor then.
+    /// `has_retention` means that automatic compaction is on, and raises the shared floor. The result then
+    /// never exceeds the shared floor, even if tenants have compacted further.
     pub fn expired(&self, has_retention: bool, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
         let ago = |time: Duration| if time.is_zero() { i64::MAX } else { revision_ago(time).unwrap_or(-1) };
         let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
@@ -190,8 +191,8 @@ impl Tenancy {
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
     }
 
-    /// Whether a restore, a forced start or a promotion has skipped a revision. The former cluster may have
-    /// used it for another state.
+    /// Whether a restore, a forced start or a promotion has skipped `revision`. The cluster from before that
+    /// event may have used this revision for another state.
     pub fn is_skipped(&self, revision: i64) -> bool {
         self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
     }
@@ -232,12 +233,13 @@ impl Tenancy {
                 let tenant = self.tenants.check(&request).map_err(|_| Rejection::TenantChanged)?;
                 let tenant = tenant.map(|tenant| {
                     let size = store.sizes(&KeyRange::prefix(&tenant.prefix)).bytes;
-                    // The ceiling is the tenant's hard limit: a tenth above its quota, or above its size if
-                    // that is larger.
+                    // The ceiling is the tenant's hard limit: a tenth above the larger of its quota and its
+                    // present size.
                     tenant.with_ceiling(size)
                 });
                 if let Some(Tenant { user, .. }) = tenant.as_ref().filter(|tenant| !tenant.user.is_empty()) {
-                    // The user leaves the shared floor, and must not fall below it.
+                    // From now on the user has a floor of its own instead of the shared one. That floor
+                    // starts at the user's present floor, since a floor must not fall.
                     ops.push(self.set_floor(user.clone(), self.floor(store, user)));
                 }
                 ops.push(row(TENANT, &request.name, tenant.as_ref().map(Message::encode_to_vec)));

@@ -1,8 +1,9 @@
 //! The credentials of a container's role, from the endpoint in `AWS_CONTAINER_CREDENTIALS_FULL_URI`.
 //!
 //! `object_store` uses that endpoint only together with a token file, and otherwise signs with the machine's
-//! role. It also panics if that file ends with a line break. So this module replaces its provider. As in the
-//! AWS SDKs, the token is optional, and the token file takes precedence over the token variable.
+//! role. It also panics if that file ends with a line break. So this module replaces that crate's credential
+//! provider. As in the AWS SDKs, the token is optional, and the token file takes precedence over the token
+//! variable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ const RENEWAL: TimeDelta = TimeDelta::minutes(5);
 
 /// The delays between the attempts of one request for credentials.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+/// The number of attempts to get credentials, if no valid ones are cached.
 const ATTEMPTS: usize = 4;
 
 /// What authorizes a request to the endpoint.
@@ -89,7 +91,7 @@ impl Container {
             return Err(format!("the endpoint responded with status {}", response.status()));
         }
         let body = response.into_body().bytes().await.map_err(|error| error.to_string())?;
-        // The parser's error could quote a secret.
+        // The parser's error is discarded, because it could quote a secret.
         let response: Response =
             serde_json::from_slice(&body).map_err(|_| "the response has no credentials")?;
         let expires = match response.expiration {
@@ -132,8 +134,8 @@ impl CredentialProvider for Container {
         let mut last = self.last.lock().await;
         let issued = match last.clone().filter(|last| Utc::now() < last.expires) {
             Some(valid) if Utc::now() + RENEWAL < valid.expires => valid,
-            // The cached credentials are still valid, so a failed renewal is only retried by the next
-            // request.
+            // The cached credentials expire soon, but are still valid. So one attempt to renew them is
+            // enough: after a failure, the next call tries again.
             Some(valid) => self.request().await.unwrap_or_else(|error| {
                 tracing::warn!(error, "cannot renew the container's AWS credentials; using the present ones");
                 valid

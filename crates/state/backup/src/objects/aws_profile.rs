@@ -18,8 +18,8 @@ use super::bucket::Environment;
 /// The keys of credential sources that need more than the two files, and are not supported.
 const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
-/// The endpoint for S3 in the `services` section that a profile names. That endpoint takes precedence over
-/// the profile's `endpoint_url`.
+/// The key under which [`Settings`] holds the S3 endpoint from the `services` section that the profile names.
+/// That endpoint takes precedence over the profile's `endpoint_url`.
 const S3_ENDPOINT: &str = "services.s3.endpoint_url";
 
 /// The settings of a profile. A nested key is joined to its parent with a dot.
@@ -75,7 +75,8 @@ impl Profile {
     }
 
     /// The name of the `services` section that the profile refers to, if the file lacks that section.
-    /// [`Files::read`] removes the key when it finds the section.
+    /// [`Files::read`] removes the key `services` when it finds the section, so a remaining key means that
+    /// the section is missing.
     pub(super) fn missing_services(&self) -> Option<&str> {
         self.get("services")
     }
@@ -91,7 +92,8 @@ impl Profile {
         match (self.get("web_identity_token_file").zip(self.get("role_arn")), unsupported) {
             _ if self.is_overridden => {}
             (Some((token_file, role)), _) => {
-                // The library would prefer the access key to the profile's web identity.
+                // `object_store` would prefer the access key in the environment to the profile's web
+                // identity.
                 if builder.get_config_value(&Key::AccessKeyId).is_some() {
                     return Err(format!(
                         "unset AWS_ACCESS_KEY_ID to use the AWS profile {:?}",
@@ -179,7 +181,7 @@ impl Files {
     /// The access keys in `settings`. Fails if one is missing or invalid.
     fn keys(&self, settings: &Settings) -> Result<AwsCredential, String> {
         let required = |key: &str| {
-            // The library panics if it cannot put a value into a header.
+            // `object_store` panics if it cannot put a value into a header.
             let value = settings.get(key).filter(|value| value.bytes().all(|byte| byte.is_ascii_graphic()));
             value.cloned().ok_or_else(|| format!("the AWS profile {:?} has no valid {key}", self.name))
         };

@@ -20,7 +20,8 @@ use super::blobs::Blobs;
 use crate::http::Connector;
 use crate::proxy::{Proxies, Proxy};
 
-/// How long the library retries a request. Transfers, which may last longer, are resumed by `Objects`.
+/// How long the library retries a request, beyond the timeout of the first attempt. A transfer may last
+/// longer than that, so this crate's `Objects` resumes an interrupted transfer itself.
 const RETRY: Duration = Duration::from_secs(30);
 
 const BUCKET_IN_QUERY: &str =
@@ -115,6 +116,7 @@ impl Options {
 /// The clients of a bucket.
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
+    /// The same client as `store`, for multipart uploads.
     pub(super) parts: Arc<dyn MultipartStore>,
     /// A client for servers that reject bulk deletes.
     pub(super) single_deletes: Option<Arc<SingleDeletes>>,
@@ -126,6 +128,7 @@ pub(super) struct Bucket {
 /// A client that deletes one object per request.
 pub(super) enum SingleDeletes {
     Store(Arc<dyn ObjectStore>),
+    /// This crate's own client for Azure.
     Blobs(Blobs),
 }
 
@@ -259,7 +262,8 @@ fn s3(
     for (key, value) in given {
         builder = match key {
             S3Key::Bucket => return Err(BUCKET_IN_QUERY.to_owned()),
-            // The library prefers this key, which AWS_ENDPOINT_URL_S3 may have set.
+            // The library prefers `S3Endpoint`, which AWS_ENDPOINT_URL_S3 may have set, to `Endpoint`. So the
+            // URL's endpoint is stored as `S3Endpoint`, to take precedence over the environment.
             S3Key::Endpoint if !value.is_empty() => builder.with_config(S3Key::S3Endpoint, value),
             key => builder.with_config(key, value),
         };
@@ -284,7 +288,8 @@ fn s3(
     Ok(Bucket { single_deletes: Some(Arc::new(single)), checksummed, ..Bucket::of(store) })
 }
 
-/// The container's endpoint for credentials, unless none is set or other credentials take precedence.
+/// The credential provider for the endpoint in `AWS_CONTAINER_CREDENTIALS_FULL_URI`, unless none is set or
+/// other credentials take precedence.
 fn container(
     builder: &AmazonS3Builder,
     environment: &Environment,

@@ -1,5 +1,7 @@
 //! Keeps the cluster's record of its backups current: the leader writes only to the recorded location, and
-//! with the recorded protection.
+//! with the recorded *protection*: the encryption and the retention. A member's *flags* are its
+//! `--backup-key-file` and `--backup-retention`. A *session* is the leader's state for the timeline that it
+//! writes.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::source::Source;
 
 /// The longest wait for the flags of a connected member that is still starting. After this time, the member
 /// is treated as down.
-const STARTING: Duration = Duration::from_secs(30);
+const MAX_WAIT_FOR_FLAGS: Duration = Duration::from_secs(30);
 
 /// Commits a change of the record, if this member still leads in `term`.
 pub(super) async fn commit(source: &impl Source, change: Change, term: u64) -> Result<(), Error> {
@@ -51,12 +53,14 @@ impl<S: Source> Writer<'_, S> {
         if finding == LocationStatus::Recorded {
             return Ok(());
         }
+        // Stop reporting the earlier backups as restorable, and have a quorum confirm that this member still
+        // leads.
         self.withdraw_backups();
         self.confirm().await?;
         let follows_loss = matches!(finding, LocationStatus::Emptied | LocationStatus::Away(_));
         let location = Location { follows_loss, ..location::mark(archive, &place, source.random()).await? };
-        // The session describes another directory, or backups that are gone. The cause of earlier failures
-        // may have gone with them.
+        // The term's state is reset. Its session describes another directory, or backups that are gone, and
+        // its earlier failures may not recur at the new location.
         let TermState { term, rounds, .. } = std::mem::take(&mut self.term_state);
         self.term_state = TermState { term, rounds, ..TermState::default() };
         self.saved = None;
@@ -78,8 +82,8 @@ impl<S: Source> Writer<'_, S> {
         )
     }
 
-    /// The retention that this leader applies. Other members may have started with another one since the last
-    /// call.
+    /// The retention that this leader applies: its own `--backup-retention`, or else an inherited one. It is
+    /// computed at each call, because other members may have restarted with another retention meanwhile.
     pub(super) fn retention(&self) -> Retention {
         let found = self.term_state.session.as_ref().and_then(|session| session.retention);
         self.plan.retention.unwrap_or_else(|| protection::inherited_retention(self.source, found))
@@ -118,12 +122,13 @@ impl<S: Source> Writer<'_, S> {
         };
         let now = self.source.elapsed();
         self.source.peers().iter().any(is_starting)
-            && now < *self.term_state.awaits_flags_since.get_or_insert(now) + STARTING
+            && now < *self.term_state.awaits_flags_since.get_or_insert(now) + MAX_WAIT_FOR_FLAGS
     }
 
-    /// The record to commit again before a full backup, if it was not committed since the last one. Members
-    /// and replicas that have skipped the earlier entries get it that way. The entry is part of the backup,
-    /// so it does not make an idle cluster look changed.
+    /// The change that commits the record again before a full backup. `None` if the record was committed
+    /// since the last full backup. The repetition gives the record to members and replicas that have skipped
+    /// its earlier Raft entries. The full backup includes the new entry, so that entry does not make an idle
+    /// cluster look changed.
     pub(super) fn record_to_repeat(&self) -> Option<Change> {
         let Record { location, policy, .. } = self.record();
         Some(Change::Writes(location.filter(|_| !self.term_state.is_recorded)?, policy))

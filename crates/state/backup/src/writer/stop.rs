@@ -20,8 +20,8 @@ use crate::planted::{Fault, is_planted};
 use crate::source::Source;
 use crate::{members, tail};
 
-/// How long a stopping member waits for the first response of the store. A connection may need that long, for
-/// example if the first name server is down.
+/// How long a stopping member waits for the first response of the backup location. A connection may need that
+/// long, for example if the first name server is down.
 pub const SILENCE: Duration = Duration::from_secs(10);
 
 /// How long after losing its quorum a stopping member still closes its manifest.
@@ -33,8 +33,9 @@ const AFTER_HANDOVER: Duration = Duration::from_secs(3);
 /// What a stopping member has applied, and could not save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaved {
-    /// The first revision that the backups lack, if the member could read them. The backups may have that
-    /// revision's keys, and lack only later changes of users.
+    /// The first revision that the backups lack, or `None` if the member could not read the backups. Some
+    /// entries, such as changes of users, create no revision. If only such entries are unsaved, this is the
+    /// last revision, although the backups have its keys.
     pub first: Option<i64>,
     /// The member's last revision.
     pub last: i64,
@@ -65,9 +66,9 @@ pub(super) async fn within<T>(
     }
 }
 
-/// Completes with an error when the stop must give up: the store does not respond, or `limit` has passed. A
-/// listing returns only after its last page, so the store is probed by reading a small object, which need not
-/// exist.
+/// Completes with an error when the stop must give up: the backup location does not respond, or `limit` has
+/// passed. A listing returns only after its last page, and so cannot distinguish a slow location from a
+/// silent one. So the location is probed by reading a small object, which need not exist.
 async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Error {
     let end = source.elapsed() + limit;
     let silence = SILENCE.min(limit);
@@ -107,8 +108,9 @@ impl<S: Source> Writer<'_, S> {
         })
     }
 
-    /// Whether this member has written the last backups before a planned promotion. The promoted replica has
-    /// no log from before it, so only this member can close the gap up to the handover.
+    /// Whether this member must upload a tail because it has written the last backups before a planned
+    /// promotion. The promoted replica has no log from before the promotion, so only this member can save the
+    /// entries up to the handover.
     fn owes_tail(&self) -> bool {
         let has_published =
             self.term_state.session.as_ref().is_some_and(|session| session.published.is_some());
@@ -140,8 +142,8 @@ impl<S: Source> Writer<'_, S> {
         if self.has_saved(applied) || is_planted(Fault::OnlyLeaderSaves) {
             return closed;
         }
-        // This member's own manifest is tried first, since it needs no listing, and the listing may be what
-        // has failed.
+        // A tail continues a manifest. If closing has failed, the cause may be the listing of the folder. So
+        // a tail after this member's own manifest is tried first, since that needs no listing.
         let own = self
             .term_state
             .session
@@ -156,9 +158,9 @@ impl<S: Source> Writer<'_, S> {
         tail::save(source, archive, &names, applied, &mut self.saved).await
     }
 
-    /// Continues this member's own manifest, unless another member has been elected. A manifest that is
-    /// written beside a successor's would look like that of a second cluster. Reading the folder may last for
-    /// `limit`.
+    /// Publishes the remaining entries in a closed manifest, unless another member has been elected. A
+    /// manifest that is written beside those of a later leader would look like that of a second cluster.
+    /// `limit` is the timeout for reading the folder.
     async fn close_manifest(&mut self, applied: Moment, limit: Duration) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         // A leader that has lost its quorum only recently resumes the state of that leadership.

@@ -16,9 +16,9 @@ pub(crate) struct Builder {
     /// The keys of the leaf that is being filled; `histories` has their versions.
     keys: Keys,
     histories: Vec<KeyHistory>,
-    /// The finished leaves, each with the separator to its left, which is empty for the first leaf.
-    /// `separator_key` is the separator to the left of the leaf that is being filled.
+    /// The finished leaves, each with the separator key to its left, which is empty for the first leaf.
     leaves: Vec<(Vec<u8>, Child)>,
+    /// The separator key to the left of the leaf that is being filled.
     separator_key: Vec<u8>,
 }
 
@@ -38,11 +38,11 @@ impl Builder {
             let last = self.keys.get(last);
             assert!(last < key, "keys come in order");
             let bytes = self.keys.byte_len() + key.len();
-            // The leaf's size with this key, once the common prefix is stored only once. A leaf is closed at
-            // half of the size at which it would split.
-            let packed = || weight(self.keys.len() + 1, common_length(self.keys.get(0), key), bytes);
+            // A leaf is closed at half of the size at which it would split. `weight` estimates that size
+            // including this key, given that a leaf stores the common prefix of its keys only once.
+            let stored_bytes = || weight(self.keys.len() + 1, common_length(self.keys.get(0), key), bytes);
             if self.keys.len() == INITIAL_LEAF_KEYS
-                || bytes > MAX_NODE_BYTES / 2 && packed() > MAX_NODE_BYTES / 2
+                || bytes > MAX_NODE_BYTES / 2 && stored_bytes() > MAX_NODE_BYTES / 2
             {
                 let separator_key = separator(last, key).to_vec();
                 self.close();
@@ -80,6 +80,7 @@ impl Builder {
             level = above;
         }
         let (_, root) = level.pop().expect("a level has at least one node");
+        // `shape` counts the changes that may have moved keys within the tree. A new tree has had none.
         Index { root, shape: 0 }
     }
 

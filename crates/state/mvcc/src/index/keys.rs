@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 pub(super) trait Sorted {
     fn len(&self) -> usize;
 
-    /// The position of the key, or as an error the position where it would be inserted.
+    /// Returns `Ok` with the position of `key`, or `Err` with the position at which it would be inserted.
     fn search(&self, key: &[u8]) -> Result<usize, usize>;
 
     /// The number of keys less than this one.
@@ -76,7 +76,7 @@ impl Keys {
         self.push_joined(key, &[]);
     }
 
-    /// Adds a key given in two parts.
+    /// Appends the key that is the concatenation of `begin` and `end`.
     pub(super) fn push_joined(&mut self, begin: &[u8], end: &[u8]) {
         self.bytes.extend_from_slice(begin);
         self.bytes.extend_from_slice(end);
@@ -97,8 +97,8 @@ impl Keys {
         let bytes = self.bytes.split_off(begin as usize);
         let offsets = self.offsets[at..].iter().map(|offset| offset - begin).collect();
         self.offsets.truncate(at + 1);
-        // Keys that are inserted in ascending order never go to this left half again, so its spare capacity
-        // is freed.
+        // If keys are inserted in ascending order, this left half never grows again. So its spare capacity is
+        // freed.
         self.bytes.shrink_to_fit();
         Keys { bytes, offsets }
     }

@@ -13,14 +13,14 @@ pub(super) struct LeafKeys {
     suffixes: Keys,
 }
 
-/// The fewest keys from which a common prefix is extracted, unless the keys are long. The prefix of fewer
-/// keys would probably not be shared by the next key.
+/// A common prefix is extracted only if a leaf has at least this many keys, or if its keys are long. The
+/// common prefix of fewer keys would probably not be shared by the next key that is inserted.
 const MIN_KEYS_FOR_PREFIX: usize = 8;
 
 /// The size that counts towards the split limit [`MAX_NODE_BYTES`], for a leaf of `keys` keys that have
 /// `total` bytes in all and a common prefix of `shared` bytes. The prefix counts once, plus 1/32 of it per
-/// key. That surcharge bounds the leaf's growth when a new key lacks the prefix, which expands all keys until
-/// the leaf splits.
+/// key. If a new key lacks the prefix, the prefix is copied back into every key, and the leaf stays that
+/// large until it splits. The surcharge per key bounds this growth.
 pub(super) fn weight(keys: usize, shared: usize, total: usize) -> usize {
     total - keys * shared + shared + keys * shared / 32
 }
@@ -59,7 +59,8 @@ impl LeafKeys {
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
-        // The prefix shrinks to what the new key shares, and its rest moves into every suffix.
+        // If the new key lacks the prefix, the prefix shrinks to the part that this key shares. The rest of
+        // the old prefix moves to the front of every suffix.
         if !key.starts_with(&self.prefix) {
             let shared = common_length(&self.prefix, key);
             let mut suffixes = Keys::new();

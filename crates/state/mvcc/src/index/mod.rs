@@ -147,7 +147,8 @@ impl Index {
         self.root.sizes.versions
     }
 
-    /// The keys and versions of a range. This visits the nodes at both ends of it.
+    /// The counts and sizes of the keys and versions in a range. This visits only the nodes at both ends of
+    /// the range.
     pub(crate) fn sizes(&self, range: &KeyRange) -> Sizes {
         match range {
             KeyRange::Empty => Sizes::default(),
@@ -203,8 +204,8 @@ impl Index {
         self.walk_unless(range, Direction::Ascending, &|child| child.newest <= since, visit);
     }
 
-    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted up to the revision `at`. So the
-    /// first key of a queue is found at once, however many deleted keys precede it.
+    /// As [`walk`](Self::walk), but skips nodes whose keys were all deleted by revision `at`. So if a client
+    /// uses a prefix as a queue, its first live key is found at once, however many deleted keys precede it.
     pub(crate) fn walk_existing(
         &self,
         range: &KeyRange,
@@ -215,8 +216,8 @@ impl Index {
         self.walk_unless(range, direction, &|child| child.sizes.keys == 0 && child.newest <= at, visit);
     }
 
-    /// Whether `holds` is true for every version in a range that is visible at a revision. This assembles no
-    /// keys, which makes it several times faster than a walk.
+    /// Whether `holds` is true for every version in a range that is visible at revision `at`. This is several
+    /// times faster than a walk, which must assemble each key from its leaf's common prefix and the rest.
     pub(crate) fn all_visible(
         &self,
         range: &KeyRange,
@@ -375,7 +376,7 @@ fn sizes(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>) -> Sizes {
 }
 
 /// The children that a range overlaps. The first child comes with the range's start and the last with its
-/// end; all other bounds are open.
+/// end. Everywhere else there is no bound.
 fn covered<'a>(
     inner: &'a Inner,
     start: Option<&'a [u8]>,

@@ -7,10 +7,11 @@ use super::leaf_keys::LeafKeys;
 use crate::history::{KeyHistory, Version, VersionsLeft};
 use crate::sizes::Sizes;
 
-/// The most keys in a leaf; [`FAN_OUT`] is the most children of an inner node. With a million random keys,
-/// puts are a fifth slower with 32 than with 64, and hardly faster with 128, while copying a shared node
-/// costs more the larger it is.
+/// The most keys in a leaf. In an index of a million random keys, puts are a fifth slower with nodes of 32
+/// entries than with 64, and hardly faster with 128. A larger node also costs more to copy when a snapshot
+/// shares it.
 pub(super) const MAX_LEAF_KEYS: usize = 64;
+/// The most children of an inner node, chosen like [`MAX_LEAF_KEYS`].
 pub(super) const FAN_OUT: usize = 64;
 
 /// A node whose keys exceed this many bytes splits even if it has few keys, because an insertion moves half
@@ -73,8 +74,9 @@ impl Child {
         Child { sizes: node.sizes(), node: Arc::new(node), newest }
     }
 
-    /// Adds a version to a key in this subtree. `children` and `in_leaf` lead to the key, as in a
-    /// [`Position`](super::Position). Nodes that a snapshot shares are copied, others changed in place.
+    /// Adds a version to a key in this subtree. As in a [`Position`](super::Position), `children` has the
+    /// index of the child to follow in each inner node, and `in_leaf` is the result of the binary search in
+    /// the leaf. Nodes that a snapshot shares are copied, others changed in place.
     pub(super) fn push(
         &mut self,
         children: &[u8],
@@ -120,13 +122,15 @@ impl Leaf {
         make_room(&mut self.histories, 1);
         self.histories.insert(at, KeyHistory::new(version));
         let len = self.keys.len();
-        // The weight is the leaf's size in bytes, with most of the common prefix counted only once.
+        // The weight is about the bytes of the leaf's keys. Their common prefix counts once, plus 1/32 of its
+        // length for each key.
         let is_heavy = self.keys.weight() > MAX_NODE_BYTES && len > 1;
         if len <= MAX_LEAF_KEYS && !is_heavy {
             return Pushed::default();
         }
         let middle = match at {
-            // Keys inserted in ascending order leave full nodes behind instead of half empty ones.
+            // A new last key gets a leaf of its own, so that keys inserted in ascending order leave full
+            // leaves behind instead of half empty ones.
             _ if at + 1 == len => at,
             // The new first key gets a leaf of its own, since the other keys may share a long prefix that it
             // lacks.
@@ -135,6 +139,7 @@ impl Leaf {
         };
         let keys = self.keys.split_off(middle);
         let histories = self.histories.split_off(middle);
+        // `left` and `right` are buffers in which `get` assembles the keys on both sides of the split.
         let mut left = Vec::new();
         let mut right = Vec::new();
         let separator = separator(self.keys.get(middle - 1, &mut left), keys.get(0, &mut right)).into();

@@ -91,8 +91,8 @@ impl Store {
             }
             ControlFlow::Continue(())
         });
-        // The snapshot is dropped before the records are read, because writes must copy nodes while it
-        // exists.
+        // The snapshot of the index is dropped before the records are read, because writes must copy the
+        // index's nodes while it exists.
         drop(index);
         Ok(Differences { found: found.read(&Fetch::new(view, None, &RecordCache::default()))?, next })
     }
@@ -108,7 +108,9 @@ struct DifferingVersions {
     bytes: usize,
 }
 
+/// One of the two versions of a differing key: the one at `from`, or the one at `to`.
 enum Side {
+    /// The record without its value, built from the index for `keys_only`.
     Record(Record),
     /// The record must be read from the backend. These sides occur in the order of
     /// [`DifferingVersions::stored`].

@@ -33,7 +33,8 @@ impl Scope {
         let mut flow = ControlFlow::Continue(());
         for part in overlaps(ranges, range) {
             index.walk_existing(&part, i64::MAX, Direction::Ascending, |key, history| {
-                // The walk skips only whole nodes of deleted keys, so each key is checked for existence too.
+                // `walk_existing` skips a node of the B-tree only if all its keys are deleted, so it may
+                // still visit deleted keys. For those, `sizes().keys` is 0.
                 if history.sizes().keys > 0 {
                     flow = visit(key, history);
                 }

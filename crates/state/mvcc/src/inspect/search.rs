@@ -23,7 +23,7 @@ const MAX_EXAMINED: usize = 2_000_000;
 /// The most bytes of names that one call examines.
 const MAX_EXAMINED_BYTES: usize = 64 << 20;
 
-/// The part of the key space that a search covers, and the size of a page of results.
+/// The range of keys that a search covers, and the size of a page of results.
 #[derive(Clone, Debug)]
 pub struct SearchQuery {
     /// The prefix of the keys to search.
@@ -37,8 +37,8 @@ pub struct SearchQuery {
 }
 
 impl Store {
-    /// The existing keys that contain `text` after the prefix, in order. The case of ASCII letters is
-    /// ignored.
+    /// The existing keys that contain `text` anywhere after the query's prefix, in order. The case of ASCII
+    /// letters is ignored.
     pub fn search(&self, query: &SearchQuery, text: &[u8]) -> Usage {
         let matcher = Matcher::new(text);
         self.find(query, |index| {
@@ -210,7 +210,7 @@ impl Largest {
         self.parts.truncate(self.limit);
     }
 
-    /// The results, without the smallest if their names would make the response too long.
+    /// The results, biggest first. The list ends early once the names reach [`BYTES_PER_CALL`] bytes.
     fn finish(mut self) -> Vec<Part> {
         self.trim();
         let mut bytes = 0;

@@ -65,7 +65,7 @@ pub struct Part {
 /// page.
 const KEYS_PER_CALL: usize = 200_000;
 
-/// The most bytes of names in one page.
+/// A page is full once its names have this many bytes.
 pub(crate) const BYTES_PER_CALL: usize = 1 << 20;
 
 /// How many keys must share a prefix that ends in a colon for it to be guessed as a folder. [`MIN_KEYS`]
@@ -83,6 +83,8 @@ impl Store {
 
     /// The current revision, and a snapshot of the index at it.
     pub(crate) fn current_index(&self) -> (i64, Index) {
+        // A long transaction holds `long_commit` while it updates the index in several steps. Waiting for
+        // that lock makes the index's sums match a complete revision.
         let _complete = self.shared.long_commit.lock();
         let state = self.shared.state.read();
         (state.current, state.index.clone())
@@ -229,7 +231,8 @@ fn folder_end(key: &[u8], begin: usize, separator: &[u8]) -> Option<usize> {
 
 /// Returns the position at which a guessed folder of `key` could end, and how many keys must share that
 /// prefix. The folder ends after the first colon. Failing that, and only if the key has no separator at all,
-/// it ends after the first `-`, `_`, `.` or `|`, or between a word and a number.
+/// it ends after the first `-`, `_`, `.` or `|`, or else between a leading word of at least three letters and
+/// a digit.
 fn boundary(key: &[u8], begin: usize, separator: &[u8]) -> Option<(usize, usize)> {
     let name = &key[begin..];
     let after = |marks: &[u8]| (1..name.len()).find(|&at| marks.contains(&name[at])).map(|at| begin + at + 1);

@@ -51,8 +51,8 @@ impl Store {
     /// # Errors
     /// When the backend fails.
     pub fn versions(&self, query: &VersionsQuery<'_>) -> Result<Versions, ReadError> {
-        // The history and the view are read under one lock, so that a later compaction removes nothing from
-        // the view.
+        // The key's history and the view are taken under one lock, so the view has a row for every version in
+        // that history, even if a compaction follows.
         let (current, compact, history, view) = {
             let state = self.shared.state.read();
             (state.current, state.compact, state.index.get(query.key).cloned(), self.shared.backend.view()?)
@@ -61,9 +61,9 @@ impl Store {
             Versions { revision: current, compact_revision: compact, versions: Vec::new(), more: false };
         let Some(history) = history else { return Ok(page) };
         let mut bytes = 0;
-        let wanted = |main: i64| main <= current && (query.before <= 0 || main < query.before);
+        let is_in_query = |main: i64| main <= current && (query.before <= 0 || main < query.before);
         // The index may still have versions that the last compaction has made unreadable; `kept` omits them.
-        for version in history.kept(compact).rev().filter(|version| wanted(version.main)) {
+        for version in history.kept(compact).rev().filter(|version| is_in_query(version.main)) {
             let is_full =
                 page.versions.len() >= query.limit || query.records.is_some_and(|most| bytes >= most);
             let last = page.versions.last().map(|last: &PastVersion| last.info.mod_revision.main);

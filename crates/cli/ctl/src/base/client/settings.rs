@@ -164,10 +164,11 @@ pub(crate) fn user(
     Ok((user.to_owned(), password::prompt(prompt).map_err(|error| Failure::new(ERROR, error))?))
 }
 
-/// Variables without a flag: two for `watch`, and one that selected the API version in old releases and is
-/// still set by scripts.
+/// Environment variables that have no flag. Two are for `watch`, and `ETCDCTL_API` selected the API version
+/// in old releases and is still set by scripts.
 const WITHOUT_FLAG: [&str; 3] = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
+/// The environment variable for the flag `name`.
 fn variable(name: &str) -> String {
     format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
@@ -233,8 +234,8 @@ pub(crate) fn without_login(endpoint: &str) -> String {
     let is_socket = ["unix:", "unixs:"].iter().any(|start| endpoint.trim_start().starts_with(start));
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.trim().parse::<u16>().is_ok());
-    // If the URL's host part has no port, it was cut short at a `/`, `?` or `#` in the password, so the whole
-    // rest is searched.
+    // If `authority` has no port, a `/`, `?` or `#` in the password may have cut it short, so the whole
+    // `rest` is searched for the `@`.
     match if has_port { authority } else { rest }.rfind('@') {
         Some(at) if !is_socket => format!("{scheme}{}", &rest[at + 1..]),
         _ => endpoint.to_owned(),

@@ -12,7 +12,8 @@ use super::Printer;
 use super::printable::{Health, Printable};
 use crate::base::client::watch::Notice;
 
-/// Prints a response; None if etcdctl does not support it.
+/// Prints a response. Returns `None` if etcdctl does not support the format `fields` for this kind of
+/// response.
 pub(super) fn show(response: &Printable<'_>, hex: bool, out: &mut Printer) -> Option<()> {
     let mut page = Page { out, hex };
     match response {
@@ -92,7 +93,7 @@ impl Page<'_> {
         self.line(name, quote(value.as_bytes()));
     }
 
-    /// Prints the blank line that separates two rows.
+    /// Prints the blank line that ends one item of a list, such as a member or an endpoint.
     fn end(&mut self) {
         self.out.end_line();
     }

@@ -17,7 +17,8 @@ use crate::base::client::watch::Notice;
 /// Why converting a message to JSON cannot fail; the text for `expect`.
 const ENCODED: &str = "the message was encoded here, and has this type";
 
-/// Prints a response, with a newline.
+/// Prints a response, with a newline. With `hex`, the responses of the `member` commands show member and
+/// cluster IDs in hexadecimal.
 pub(super) fn show(response: &Printable<'_>, hex: bool, out: &mut Printer) {
     print(response, hex, out);
     out.end_line();
@@ -147,11 +148,13 @@ fn in_pieces(name: &str, pieces: Pieces<'_>, out: &mut Printer) {
     let mut object = Object::begin(Kind::named(name), Style::Go, &mut out.buffer);
     pieces.for_each(|piece| {
         object.write_fields(piece, &mut out.buffer).expect(ENCODED);
+        // `end_record` prints no separator. It only writes the buffer out if the buffer is full.
         out.end_record();
     });
     object.end(&mut out.buffer);
 }
 
+/// Prints one response of a watch, which the client calls a [`Notice`].
 fn watch(notice: &Notice, out: &mut Printer) {
     Json::of("etcdserverpb.ResponseHeader").write(&notice.header, &mut out.text("{\"Header\":").buffer);
     out.text(",\"Events\":");

@@ -4,7 +4,8 @@ use api::etcdserverpb::*;
 
 use crate::base::client::watch::Notice;
 
-/// A response, with the parts of the request that the output needs.
+/// A response, with the parts of the request that the output needs. Unless a variant has a comment of its
+/// own, the field before its response is the ID or the name of the lease, member, role or user.
 pub(crate) enum Printable<'a> {
     Get(&'a RangeResponse),
     Put(&'a PutResponse),
@@ -43,6 +44,7 @@ pub(crate) enum Printable<'a> {
     UserPassword(&'a AuthUserChangePasswordResponse),
     /// Has the user and the role.
     UserGrant(&'a str, &'a str, &'a AuthUserGrantRoleResponse),
+    /// Has the user and the role.
     UserRevoke(&'a str, &'a str, &'a AuthUserRevokeRoleResponse),
     UserDelete(&'a str, &'a AuthUserDeleteResponse),
     AuthStatus(&'a AuthStatusResponse),

@@ -9,8 +9,8 @@ use crate::base::failure::Failure;
 const FLUSH_BYTES: usize = 128 << 10;
 
 /// Collects records, such as lines, and writes them when the buffer is full. A record is never split between
-/// writes, because control characters in output to a terminal are escaped for each write separately, which
-/// would garble a split character.
+/// writes. On a terminal, each write is scanned separately to escape control characters, so a multi-byte
+/// character that spanned two writes would be garbled.
 #[must_use]
 pub(crate) struct Printer {
     /// What is not written yet.
@@ -64,7 +64,7 @@ impl Printer {
     /// Writes what is left in the buffer.
     ///
     /// # Errors
-    /// The errors of [`super::bytes`], also from an earlier write.
+    /// This write or an earlier one to standard output ([`super::bytes`]) has failed.
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.write();
         self.result.clone()

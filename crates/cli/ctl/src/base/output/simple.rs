@@ -1,4 +1,4 @@
-//! The format `simple`.
+//! The output format `simple`, which is etcdctl's default: plain lines of text.
 
 use api::authpb::Permission;
 use api::authpb::permission::Type;
@@ -141,9 +141,10 @@ impl Page<'_> {
         rows.iter().for_each(|row| self.line(&row.join(", ")));
     }
 
+    /// Prints a key and its value on a line each, or only the value with `value_only`.
     fn key(&mut self, kv: &KeyValue) {
-        let both: &[&[u8]] = if self.value_only { &[&kv.value] } else { &[&kv.key, &kv.value] };
-        for bytes in both {
+        let lines: &[&[u8]] = if self.value_only { &[&kv.value] } else { &[&kv.key, &kv.value] };
+        for bytes in lines {
             if self.hex {
                 go_compat::write_hex_escapes(bytes, &mut self.out.buffer);
             } else {
@@ -221,9 +222,10 @@ impl Page<'_> {
         let all = Permission { key: "".into(), range_end: "\0".into(), perm_type: Type::Readwrite.into() };
         let is_root = role == "root" && response.perm.is_empty();
         let permissions = if is_root { std::slice::from_ref(&all) } else { &response.perm[..] };
-        for (title, one) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
+        for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
             self.line(title);
-            for permission in permissions.iter().filter(|p| [one, Type::Readwrite].contains(&p.perm_type())) {
+            for permission in permissions.iter().filter(|p| [kind, Type::Readwrite].contains(&p.perm_type()))
+            {
                 let key = &permission.key;
                 let end = &permission.range_end;
                 self.text("\t");

@@ -12,6 +12,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     // As in etcdctl's tables, headings are in upper case, with spaces for underscores.
     let header: Vec<String> = header.iter().map(|name| name.replace('_', " ").to_uppercase()).collect();
     let lines = rows.iter().chain([&header]);
+    // `columns` is the width of a text on a terminal.
     let widths: Vec<usize> = (0..header.len())
         .map(|at| lines.clone().map(|cells| columns(&cells[at])).max().unwrap_or(0))
         .collect();
@@ -37,7 +38,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     text + &rule('└', "┴", '┘')
 }
 
-/// Formats a response; None if etcdctl does not support it.
+/// Formats a response as a table. Returns `None` if etcdctl has no table for this kind of response.
 pub(super) fn show(response: &Printable<'_>) -> Option<String> {
     Some(match response {
         Printable::MemberList(response) => {
@@ -94,7 +95,8 @@ pub(super) fn status(all: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
     let size = |bytes: i64| human_size(u64::try_from(bytes).unwrap_or(0));
     let row = |(endpoint, status): &(String, StatusResponse)| {
         let id = status.header.as_ref().map_or(0, |header| header.member_id);
-        let used = status.db_size_in_use.saturating_mul(100).checked_div(status.db_size).unwrap_or(100);
+        let used_percent =
+            status.db_size_in_use.saturating_mul(100).checked_div(status.db_size).unwrap_or(100);
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         vec![
             endpoint.clone(),
@@ -103,7 +105,7 @@ pub(super) fn status(all: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
             status.storage_version.clone(),
             size(status.db_size),
             size(status.db_size_in_use),
-            format!("{}%", 100 - used),
+            format!("{}%", 100 - used_percent),
             size(status.db_size_quota),
             (status.leader == id).to_string(),
             status.is_learner.to_string(),

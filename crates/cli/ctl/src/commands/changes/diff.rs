@@ -52,8 +52,9 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     })
     .await?;
     // The difference between two past revisions is the same on every undamaged member that has them, so it
-    // needs no quorum.
-    // Revision 0 means the current one, and a time could resolve differently on a stale member.
+    // needs no quorum. That holds only if `--to` is a revision number other than 0: revision 0 means the
+    // current one, and a time could resolve differently on a stale member. In all other cases, `finish` fails
+    // the command if the member's data may be stale or corrupt.
     let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
     if is_fixed && cluster.link().data_problem() == Some(DataProblem::NoQuorum) {
         Ok(())
@@ -115,8 +116,8 @@ fn indented_diff(before: &[u8], after: &[u8], objects: Option<Show>) -> Option<S
     Some(lines.lines().map(|line| format!("    {line}\n")).collect())
 }
 
-/// Formats a value on one line. A Kubernetes object gets only a placeholder, because its bytes can contain
-/// secrets.
+/// Formats a value on one line. Without `--raw`, a Kubernetes object gets only a placeholder, because its
+/// bytes can contain secrets.
 pub(super) fn value(value: &[u8], call: &Call) -> String {
     one_line(value, objects(call))
 }

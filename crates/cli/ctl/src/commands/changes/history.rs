@@ -63,6 +63,7 @@ pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
             point_to_log(&cluster, &request.key).await;
         }
     }
+    // Fails, after the output, if the member's data may be stale or corrupt.
     cluster.finish()
 }
 
@@ -81,7 +82,8 @@ async fn print_objects(
     };
     for (at, version) in all.versions.iter().enumerate().filter(|(_, version)| !version.deleted) {
         let before = all.versions.get(at + 1).or(older.first()).map_or(&[][..], |before| &before.value);
-        // If the previous version is not a comparable object, the whole object is shown.
+        // If the previous value cannot be compared as a Kubernetes object, this version is shown whole, as a
+        // diff against an empty value.
         let lines =
             object_diff(before, &version.value, call).or_else(|| object_diff(&[], &version.value, call));
         if let Some(lines) = lines.filter(|lines| !lines.is_empty() && !version.value.is_empty()) {

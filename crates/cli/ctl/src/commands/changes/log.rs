@@ -25,7 +25,7 @@ use crate::reading::tenants;
 /// The number of entries in one response.
 const PAGE: usize = 1_000;
 
-/// The default number of entries on a terminal, and before `--follow` begins to wait.
+/// The default number of past entries that are listed, if the output is a terminal or `--follow` is set.
 const RECENT: usize = 10;
 
 /// The advice for compacted revisions.
@@ -52,6 +52,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         return backups::log(call, scope, location).await;
     }
     let cluster = Cluster::connect(&mut call).await?;
+    // Fails if the connected member's data may be stale.
     cluster.require_current()?;
     scope.resolve(&call, &cluster).await?;
     scope.check_names(&cluster).await;
@@ -86,6 +87,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     };
     let request = LogRequest { to_revision, ..request(&call, &scope) };
     if follows {
+        // Records the revision's fingerprint, so that a twin is recognized after a reconnect.
         cluster.remember_revision(cluster.revision).await;
     }
     // `--follow` prints the oldest entry first, so the past entries are collected and then reversed.
@@ -93,6 +95,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     let end =
         read_back(&mut reader, request.clone(), since, limit(&call), follows.then_some(&mut backlog)).await?;
     backlog.iter().rev().try_for_each(|entry| reader.printer.print(entry))?;
+    // Warns if `--author` has left out entries whose author is unknown.
     reader.author.warn();
     let result = match end {
         End::Compacted(revision) if since.is_some() => Err(compacted(revision)),
@@ -242,8 +245,8 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
                 request.from_revision = page.next_revision;
                 continue;
             }
-            // The revisions up to `newest` are not read until the next poll. By then the members that served
-            // those writes have recorded their authors.
+            // The revisions after `request.to_revision`, up to the current revision `newest`, are left for
+            // the next poll. By then the members that served those writes have recorded their authors.
             request.from_revision = request.from_revision.max(request.to_revision + 1);
             let newest = page.header.unwrap_or_default().revision;
             if newest > request.to_revision {

@@ -3,12 +3,12 @@
 //! The whole plan is read before anything is written, so that a compaction does not stop the command halfway.
 //! The plan is the difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for
 //! a dry run, for the command that the dry run prints, and for the command that resumes an interrupted run.
-//! The checksum of that difference is remembered as a fingerprint of the cluster, so that after a reconnect
+//! The checksum of that difference is remembered as the cluster's fingerprint, so that after a reconnect
 //! nothing is written to a cluster with another history.
 //!
-//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`,
-//! `past`). The same rules then query that collection instead of the cluster (`history`), so both sources
-//! give the same plan.
+//! With `--backup-url`, the modules `search` and `past` first collect the versions of the selected keys from
+//! the backups. The module `history` lets the same planning code query either that collection or the cluster,
+//! so both give the same plan.
 
 mod backup;
 mod blockers;
@@ -127,16 +127,18 @@ struct Undo<'a> {
     current: i64,
     /// Whether only deletions are reversed: with `--only-deleted`, and for a container without `--to`.
     only_deleted: bool,
-    /// The revisions of `--only`.
+    /// The revisions of `--only`. If there are any, keys that another revision has changed are not undone.
     only: Revisions,
-    /// The revisions that this run wrote, and those of `--written`.
+    /// The revisions that this undo has written: in this run, and in the interrupted runs that it resumes
+    /// (`--written`).
     written: Revisions,
     /// The checksum of the plan, which printed commands carry in `--plan`.
     sum: PlanSum,
     rules: Rules,
-    /// The keys of `--overwrite`.
+    /// The keys of `--overwrite`, which are restored even if they were written after `seen`.
     overwritten: BTreeSet<Bytes>,
-    /// The terminating containers that the plan makes active again.
+    /// The containers whose deletion the plan stops: they are terminating, and the plan makes them active
+    /// again.
     stopped: BTreeSet<Container>,
     /// The reasons why Kubernetes could not use objects that the plan writes.
     blockers: Blockers,
@@ -168,9 +170,9 @@ impl<'a> Undo<'a> {
                 "--seen: revision {given} does not exist yet; the current revision is {current}"
             )));
         }
-        // It can happen that neither the cluster nor the backups have the revision of `--seen`. The plan is
-        // then made for the current revision. If it has the checksum of `--plan`, the existing keys have not
-        // changed.
+        // `given` is the revision of `--seen`. If the cluster has compacted it and the backups lack it, the
+        // plan is made for the current revision instead. That plan is accepted only if it has the checksum of
+        // `--plan`, which shows that the existing keys have not changed since `given`.
         let is_compacted =
             backup.as_ref().is_some_and(|backup| backup.seen.is_none()) && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
@@ -228,8 +230,8 @@ impl<'a> Undo<'a> {
         }
         undo.keep_only().await?;
         undo.scope.find_roots(cluster, undo.steps.iter().filter_map(|step| step.wanted.as_ref())).await?;
-        // An encrypted container hides whether it is terminating, so one that has changed and lost objects is
-        // assumed to be.
+        // Encryption hides whether a container is terminating. An encrypted container is assumed to be
+        // terminating if it has changed and has lost objects.
         undo.stopped.extend(sweep::possibly_stopped(&undo.scope, &undo.steps));
         objects::skip_terminating_versions(
             History::of(cluster, undo.backup.as_ref()),
@@ -239,17 +241,18 @@ impl<'a> Undo<'a> {
         .await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
-        // A sweep is Kubernetes' deletion of a container's objects. The undo later waits only for those that
-        // may still run.
+        // A sweep is Kubernetes' deletion of a container's objects. After writing, the undo waits only for
+        // the sweeps that may still run.
         undo.forget_finished_sweeps().await?;
-        // If `--seen` is compacted, no key is put back: it may have been created and deleted again in the
-        // compacted revisions.
+        // If `--seen` is compacted, a plan that puts back a missing key is refused, unless `--overwrite`
+        // names that key. The key may have been created and deleted again in the compacted revisions.
         let revives = |step: &Step| step.action == Action::PutBack && !undo.overwritten.contains(&step.key);
         if is_compacted && undo.steps.iter().any(revives) {
             return Err(undo.outdated(given));
         }
         undo.blockers = undo.past_blockers().await?;
         objects::order(&mut undo.steps, &undo.scope);
+        // If a tenant's quota would refuse the writes, its steps that free bytes are moved to the front.
         quota::make_room(&tenants::known(cluster).await, &mut undo.steps);
         Ok(undo)
     }
@@ -285,6 +288,7 @@ impl<'a> Undo<'a> {
     async fn check_gap(&self) -> Result<(), Failure> {
         let revives = |step: &Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
         let Some(backup) = self.compacted() else { return Ok(()) };
+        // The last revision that the backups have.
         let last = backup.past.last;
         if !self.steps.iter().any(revives) || !is_compacted(self.cluster, last).await {
             return Ok(());
@@ -308,7 +312,7 @@ impl<'a> Undo<'a> {
         ))
     }
 
-    /// The refusal of a command whose `--seen` is compacted.
+    /// The refusal of a command whose `--seen`, the revision `given`, is compacted.
     fn outdated(&self, given: i64) -> Failure {
         let flags = [self.choices(), vec!["--dry-run".to_owned()]].concat();
         let line = self.line(self.to, self.seen, self.sum, flags, false);
@@ -344,6 +348,8 @@ impl<'a> Undo<'a> {
         if !self.only_deleted {
             return self.read_steps(|_| true).await;
         }
+        // The keys whose later version is encrypted. The differences lead backwards, from `seen` to `to`, so
+        // `before` is the later version.
         let mut unreadable = BTreeSet::new();
         self.read_steps(|difference| {
             let encrypted = difference.before.as_ref().filter(|later| is_encrypted(&later.value));
@@ -351,7 +357,8 @@ impl<'a> Undo<'a> {
             objects::may_be_deleted(difference)
         })
         .await?;
-        // A key that was deleted and then created again is left alone.
+        // A key that was deleted and then created again is left alone. `revives` means that the key was
+        // deleted after the wanted version, and `Change` that it exists again.
         for step in self.steps.iter_mut().filter(|step| step.action == Action::Change && step.revives) {
             step.action = Action::WrittenLater;
         }
@@ -367,8 +374,9 @@ impl<'a> Undo<'a> {
     /// empty at the start.
     async fn read_steps(&mut self, mut filter: impl FnMut(&Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
-        // The fingerprint covers the whole range, but the plan's checksum only the selected keys. The two are
-        // equal up to the first unselected key, so `whole` is computed separately only from there on.
+        // `whole` is the checksum for the fingerprint, and covers the whole range. The plan's checksum covers
+        // only the selected keys. The two are equal up to the first unselected key, so `whole` is `None`
+        // until there.
         let mut whole = None;
         let mut add = |difference: Difference| {
             if !self.scope.has(&difference) {
@@ -593,7 +601,7 @@ impl<'a> Undo<'a> {
         Command { keys, extent, flags, is_confirmed }.text(&self.cluster.flags)
     }
 
-    /// The most steps in the first request.
+    /// The most steps in the first write request.
     fn batch(&self) -> usize {
         write::batch(&self.call.flags)
     }

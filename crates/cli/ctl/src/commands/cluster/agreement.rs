@@ -1,4 +1,4 @@
-//! Finds members that disagree on who is a member or who may write, for `status` and `check cluster`.
+//! Finds members that disagree on the member list or on the auth revision, for `status` and `check cluster`.
 //!
 //! The comparison queries the members directly, so it also works for etcd, which does not compare its members
 //! itself.
@@ -14,8 +14,8 @@ use crate::connection::link::Link;
 use crate::connection::scan::Scan;
 use crate::connection::scan::topology::{Finding, Kind, ServerRow};
 
-/// How long a member may take to respond or to catch up, and for how long another process must respond at a
-/// learner's URL.
+/// How long the comparison waits for a member to respond or to catch up. It is also the pause between the two
+/// checks of [`misplaced_learners`].
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// What the comparison has found.
@@ -29,9 +29,9 @@ impl Agreement {
         let rows = &scan.topology.members;
         let links = rows.iter().filter_map(|row| Some((row.name.clone(), scan.link(row).ok()?)));
         let voters = Vec::from_iter(links.filter(|(_, link)| !link.is_learner()));
-        // Reading the auth revision proposes a Raft entry, at which etcd 3.4 panics. A member that is down
-        // could run 3.4 unnoticed. So the auth revision is compared only if some member runs Cairn, which
-        // rules that out.
+        // Reading the auth revision proposes a Raft entry, at which etcd 3.4 panics. So no reachable voter
+        // may run 3.4. The version of a member that is down is unknown, so some voter must also run Cairn,
+        // whose presence rules out an unseen member of 3.4.
         let may_read_auth_revision = voters.iter().any(|(_, link)| link.is_cairn)
             && !voters.iter().any(|(_, link)| link.status.version.starts_with("3.4."));
         let subjects = [Subject::Members, Subject::AuthRevision];

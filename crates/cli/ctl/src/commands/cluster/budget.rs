@@ -36,7 +36,8 @@ impl Budgets {
         paragraph(&Table { rows: self.0.iter().map(row).collect(), ..Table::new(&heads) })
     }
 
-    /// Whether memory is short: a request is waiting for it, or was refused recently.
+    /// Whether memory is short: a request is waiting for it, or was refused recently. A budget's `clients`
+    /// lists only the clients with such requests.
     pub(super) fn are_short(&self) -> bool {
         self.0.iter().any(|(_, budget)| budget.waiting > 0 || !budget.clients.is_empty())
     }
@@ -77,7 +78,7 @@ impl Budgets {
         })
     }
 
-    /// A JSON array.
+    /// The budgets as a JSON array, with one object for each member.
     pub(super) fn json(&self) -> String {
         let each = self.0.iter().map(|(name, budget)| {
             let budget = output::message("cairnpb.MemoryBudget", budget);

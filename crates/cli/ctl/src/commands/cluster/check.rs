@@ -38,9 +38,11 @@ const LONG_LEASE: i64 = 120;
 const MAX_CLOCK_DIFFERENCE: i64 = 500;
 /// The 99th percentile of WAL syncs that a disk should reach, in milliseconds.
 const SYNC_TARGET: f64 = 16.0;
-/// How long members may be behind, or have hashes that cannot be compared.
+/// The longest time that the comparison of data waits for members to catch up, and for their hashes to become
+/// comparable.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The advice for problems that members report. Their own texts already have the next steps.
+/// The advice for problems that members report. It only refers to the manual, because the text of each
+/// problem already names the next steps.
 const MANUAL_ADVICE: &str = "docs/monitoring.md explains each problem under its name.";
 
 /// A member that responds.
@@ -59,8 +61,8 @@ struct Member {
 struct CheckResult {
     check: &'static str,
     /// The text that is printed if the check passes.
-    /// The failures. The check passes if there are none.
     summary: String,
+    /// The failures. The check passes if there are none.
     wrong: Vec<String>,
     advice: &'static str,
 }
@@ -75,6 +77,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if !matches!(output.format, Format::Simple | Format::Json) {
         return Err(Failure::args("check cluster supports only --write-out=simple or json"));
     }
+    // `names_member` is false if the named endpoints lead only to replicas.
     if !scan.topology.names_member {
         return Err(Failure::new(
             ERROR,
@@ -83,8 +86,8 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     let (mut members, reachability) = reach(&cluster, &scan).await;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
-    // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster
-    // with the same IDs.
+    // The lease is granted at a named endpoint. The writes through the other members use that lease, so they
+    // fail if an address leads to a twin. `why` explains the error if no named voter responds.
     let why = || match reachability.wrong.first() {
         _ if scan.anchor.is_learner() => learner_refusal(&scan.anchor.endpoint, "write"),
         Some(why) => why.clone(),
@@ -152,7 +155,8 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         findings.push(finding);
     }
     findings.push(certificates(&call, &members).await);
-    // Adds problems of standbys to `rows`, and returns a note about those that did not respond in time.
+    // `examine` adds the problems of standbys to `rows`, and returns a note about the standbys that did not
+    // respond in time.
     let untested = super::standbys::examine(&cluster.settings, &mut rows).await;
     for (check, summary) in [
         ("backups", super::problems::encryption(&rows)),
@@ -461,8 +465,9 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
     let mut served = Vec::new();
-    // `served` has the expiry times that members report, and already warn about. `known` has those that only
-    // this command sees, and `unreported` the members that report none.
+    // `served` has the expiry times that the members report; the members warn about these themselves. `known`
+    // has the expiry times that only this command sees. `unreported` has the names of the members that report
+    // no certificates.
     let mut known = Vec::new();
     let mut unreported = Vec::new();
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
@@ -483,7 +488,7 @@ async fn certificates(call: &Call, members: &[Member]) -> CheckResult {
     let of_servers = served.iter().chain(&known[..known.len() - own.len()]).min();
     let mut summary = match (served.iter().chain(&known).min(), of_servers) {
         // If the command's own certificate expires first, the members' date is shown too, because an operator
-        // who has renewed their certificates looks for it.
+        // who has renewed the members' certificates looks for that date.
         (Some(first), Some(other)) if first.0 < other.0 => {
             format!("the earliest expiry is {}; on the members it is {}", describe(first), describe(other))
         }

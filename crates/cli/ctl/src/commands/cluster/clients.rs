@@ -58,6 +58,8 @@ async fn clients(mut call: Call) -> Result<(), Failure> {
     let lists_watches = call.flags.is_set("watches");
     let cluster = Cluster::connect_without_quorum(&mut call).await?;
     let mut processes = cluster.reach_members_and_replicas().await?;
+    // `missing` lists the processes that have not responded. `lacks_member` is true if a member is among
+    // them, which makes the command fail after its output.
     let Responses { by_name, missing, lacks_member } =
         Responses::of(&cluster, &mut processes, request.clone()).await?;
     let mut all = ClientsResponse { missing, ..ClientsResponse::default() };

@@ -35,8 +35,8 @@ async fn check(mut call: Call) -> Result<u8, Failure> {
     // call executes the server; otherwise it does nothing.
     faulttest::become_server(&call.flags, &call.args).map_err(failure)?;
     let options = Options::read(&call.flags, &call.args).map_err(failure)?;
-    // A history that was recorded earlier is only checked. An external cluster is one that the test does not
-    // start itself.
+    // `is_recorded` means that the options name an earlier run, which is only checked and not recorded again.
+    // `is_external` means that the test uses a running cluster instead of starting its own.
     if !options.is_recorded {
         let external = if options.is_external { Some(settings::read(&mut call).await?) } else { None };
         let mut signals = Signals::catch()?;

@@ -44,8 +44,9 @@ async fn locks(mut call: Call) -> Result<(), Failure> {
     let request = LocksRequest { prefix, limit };
     let cluster = Cluster::connect(&mut call).await?;
     let mut found = cluster.send(request.clone()).await.map_err(failure)?;
-    // Only the server that served a waiter's write knows its client (the author). So the replicas that the
-    // member cannot reach are queried directly.
+    // A waiter's author is the client that wrote the waiter's key, and only the server that served that write
+    // knows it. The responding member collects the authors from the other servers, and lists those that it
+    // could not query in `unreachable`. This command queries the replicas in that list itself.
     for other in ReplicaAuthors::new(&cluster).send(&mut found.unreachable, request).await {
         let known = other.locks.into_iter().flat_map(|lock| lock.waiters).filter(|one| one.author.is_some());
         let mut authors = BTreeMap::from_iter(known.map(|one| (one.create_revision, one.author)));

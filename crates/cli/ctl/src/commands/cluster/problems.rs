@@ -1,4 +1,6 @@
-//! Applies the [diagnosis] of problems to the rows of a scan, for `status` and `check cluster`.
+//! Finds the problems of a cluster, for `status` and `check cluster`. A *problem* is a named fault, such as a
+//! nearly full tenant. A scan yields one *row* for each server, and this module passes the rows to
+//! [`diagnosis`].
 
 use std::collections::BTreeSet;
 
@@ -24,8 +26,8 @@ fn reports(rows: &[ServerRow]) -> Vec<Report<'_>> {
     rows.iter().map(report).collect()
 }
 
-/// Hides the problem `SecretDiffers`, which both sides of a connection report. The scan names the member with
-/// the wrong secret instead.
+/// Whether a problem is shown to the operator. Only `SecretDiffers` is hidden: if two members have different
+/// cluster secrets, both report that problem. The scan names the member with the wrong secret instead.
 fn is_shown(problem: &Problem) -> bool {
     !problem.is(Kind::SecretDiffers)
 }
@@ -80,7 +82,8 @@ pub(super) fn most_revoked(rows: &[ServerRow]) -> u64 {
     diagnosis::most_revoked(&reports(rows))
 }
 
-/// Describes whether the leader encrypts its backups. Returns `None` if the leader writes no backups.
+/// Describes whether the leader encrypts its backups. Returns `None` if there is no leader, if the leader
+/// writes no backups, or if the answer is uncertain.
 pub(super) fn encryption(rows: &[ServerRow]) -> Option<String> {
     let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
     let lacking =
@@ -90,8 +93,9 @@ pub(super) fn encryption(rows: &[ServerRow]) -> Option<String> {
     Some(match encrypts(leader)? {
         true if lacking.is_empty() => "encrypted".to_owned(),
         true => format!("encrypted; there is no key on {lacking} (set --backup-key-file)"),
-        // The leader has no key and has written no backup. The existing backups may be encrypted, in which
-        // case it writes none, so "not encrypted" could be wrong.
+        // The leader has no key, and has written no backup so far (`time` is 0). The reason may be that the
+        // existing backups are encrypted, since a leader without a key then writes none. So "not encrypted"
+        // could be wrong.
         false if leader.backup.as_ref()?.time == 0 => return None,
         false => "not encrypted (no --backup-key-file)".to_owned(),
     })

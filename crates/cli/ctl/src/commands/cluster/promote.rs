@@ -1,6 +1,7 @@
 //! `replica promote`: turns a replica into a new cluster, and waits until that cluster serves. A *fence*
 //! makes the source cluster refuse writes. A *step* is the request for one action: to fence, promote or
-//! revert.
+//! revert. A *planned* promotion fences the source cluster first, and loses no writes. An *unplanned* one
+//! either replaces the source cluster (a *failover*) or copies it.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -30,6 +31,7 @@ const BACKUPS_RETRY: Duration = Duration::from_secs(3);
 pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let action = action(&call)?;
     let force = call.flags.is_set("force");
+    // The cluster ID in `--cluster`, if the flag is given.
     let wanted = wanted_cluster(&call)?;
     let intent = intent(&call)?;
     let drop_writes = call.flags.is_set("drop-writes");
@@ -67,12 +69,13 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         drop_writes,
         ignore_unreadable_backups: call.flags.is_set("ignore-unreadable-backups"),
     };
-    // The action `Get` changes nothing. With it, the field `dry_run` selects the promotion whose checks the
-    // replica runs; `Get` there selects none.
+    // A request with the action `Get` changes nothing. Its field `dry_run` names the kind of promotion whose
+    // checks the replica runs. `dry_run: Get`, as in `request` above, runs no checks.
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
     let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
     let max_wait = if call.flags.is_given("command-timeout") { call.timeout() } else { MAX_WAIT };
 
+    // `explain` returns why the endpoint cannot be used, or `None` if a server responds there.
     if let Some(cause) = client::explain(&settings, &endpoint).await {
         return Err(Failure::new(BAD_CONNECTION, scanner.why_not_serving(&endpoint).await.unwrap_or(cause)));
     }
@@ -177,8 +180,8 @@ async fn take_step(
     }
 }
 
-/// Checks which members of the source cluster respond to this machine. The result is at most a warning,
-/// because only the replica can refuse a promotion.
+/// Turns a scan into the check that reports how many members of the source cluster respond to this machine.
+/// The verdict is at worst a warning, because only the replica can refuse a promotion.
 fn members(scan: Result<Scan, Failure>) -> PromotionCheck {
     let (verdict, text) = match scan {
         Err(failure) => (

@@ -1,4 +1,7 @@
 //! The tree of replicas in `status`.
+//!
+//! A replica's *source* is the member or replica that it copies from, and is its parent in the tree. A
+//! *report* is the [`Replica`] entry with which an overview describes one replica.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +16,16 @@ use crate::connection::cluster::Cluster;
 use crate::connection::scan::topology::ServerRow;
 
 /// Queries the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0
-/// neither sends a replica's version nor passes it on, and an upgrade begins with the replicas.
+/// neither puts the version into a report nor passes it on. The operator needs these versions, because an
+/// upgrade begins with the replicas.
 pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [ServerRow]) {
     let tree = Tree::new(overviews(rows));
     // A replica is current if it is replicating, and so is known to run.
     let lacking = tree.reports().filter(|one| one.is_current && one.cairn_version.is_empty());
     let queries = lacking.map(async |replica| {
-        let named = overviews(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);
-        let version = match named {
+        // `rows` may already have the replica's own overview, which makes a query unnecessary.
+        let own_overview = overviews(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);
+        let version = match own_overview {
             Some(own) => own.cairn_version.clone(),
             None => cluster.reach_replica(replica).await.link.ok()?.overview().await.ok()?.cairn_version,
         };
@@ -56,16 +61,20 @@ impl<'a> Tree<'a> {
 
     /// The replicas in the order of the tree, each after its source and with its depth.
     fn ordered(&self) -> Vec<(usize, &'a Replica)> {
-        let mut left: Vec<&Replica> = self.replicas.values().copied().collect();
-        left.sort_by(|one, other| other.name.cmp(&one.name));
+        let mut unplaced: Vec<&Replica> = self.replicas.values().copied().collect();
+        // The order is descending, so that the stack pops siblings in ascending order of their names.
+        unplaced.sort_by(|one, other| other.name.cmp(&one.name));
         let is_root = |replica: &mut &Replica| self.find(replica.source_id).is_none();
-        let mut stack: Vec<(usize, &Replica)> = left.extract_if(.., is_root).map(|root| (0, root)).collect();
+        let mut stack: Vec<(usize, &Replica)> =
+            unplaced.extract_if(.., is_root).map(|root| (0, root)).collect();
         let mut ordered = Vec::new();
         // Reports of different ages can form a cycle, which has no root. Any replica in it then serves as the
         // root.
-        while let Some((depth, replica)) = stack.pop().or_else(|| Some((0, left.pop()?))) {
+        while let Some((depth, replica)) = stack.pop().or_else(|| Some((0, unplaced.pop()?))) {
             stack.extend(
-                left.extract_if(.., |child| child.source_id == replica.id).map(|child| (depth + 1, child)),
+                unplaced
+                    .extract_if(.., |child| child.source_id == replica.id)
+                    .map(|child| (depth + 1, child)),
             );
             ordered.push((depth, replica));
         }
@@ -77,8 +86,8 @@ impl<'a> Tree<'a> {
         let mut table =
             Table::new(&[" replica", " address", " source", "lag", "watchers", " version", " state"]);
         for (depth, replica) in self.ordered() {
-            let of_replica = self.find(replica.source_id).map(|source| source.name.as_str());
-            let source = match of_replica.or(self.members.get(&replica.source_id).copied()) {
+            let source_replica_name = self.find(replica.source_id).map(|source| source.name.as_str());
+            let source = match source_replica_name.or(self.members.get(&replica.source_id).copied()) {
                 Some(name) => human::one_line(name),
                 None if replica.source_id == 0 => "none".to_owned(),
                 None => format!("{:x}", replica.source_id),
@@ -100,6 +109,7 @@ impl<'a> Tree<'a> {
         Some(table).filter(|table| !table.rows.is_empty())
     }
 
+    /// The newest report of each replica.
     pub(super) fn reports(&self) -> impl Iterator<Item = &'a Replica> {
         self.replicas.values().copied()
     }

@@ -65,11 +65,11 @@ async fn slow(mut call: Call) -> Result<(), Failure> {
 
     let is_human_readable = matches!(cluster.output.format, Format::Simple | Format::Table);
     if is_human_readable {
-        // Locks are listed only if there is a leader and all servers have responded, because the request
-        // would otherwise wait for them.
-        let is_whole =
+        // Locks are listed only if there is a leader and all servers have responded. Otherwise the request
+        // for the locks would wait for a leader or for the missing servers.
+        let can_list_locks =
             all.missing.is_empty() && all.findings.iter().all(|finding| finding.cause != "no-leader");
-        let locks = if is_whole { contended_locks(&cluster).await } else { Vec::new() };
+        let locks = if can_list_locks { contended_locks(&cluster).await } else { Vec::new() };
         text(&explanation(&all, locks))?;
     }
     if !is_human_readable || !all.requests.is_empty() {
@@ -93,8 +93,9 @@ fn period(call: &Call) -> Result<u32, Failure> {
 /// A line for each of the locks with the most waiters. Their clients wait although no request is slow.
 async fn contended_locks(cluster: &Cluster) -> Vec<String> {
     let mut locks = cluster.send(LocksRequest::default()).await.unwrap_or_default().locks;
-    // Elections are left out, because their candidates wait by design. They are recognized by the value that
-    // a candidate proclaims.
+    // `waiters` begins with the holder, so a contended lock has more than one. Elections are left out,
+    // because their candidates wait by design. An election differs from a lock in that its holder has a
+    // non-empty value.
     locks.retain(|lock| lock.waiters.len() > 1 && lock.waiters[0].value.is_empty());
     locks.sort_by_key(|lock| std::cmp::Reverse(lock.waiters.len()));
     let line = |lock: &Lock| {
@@ -143,6 +144,7 @@ fn explanation(all: &SlowResponse, locks: Vec<String>) -> String {
     format!("{findings}\n{share}\n")
 }
 
+/// The table of the slow requests. A heading that begins with a space marks a left-aligned column.
 fn table(requests: &[TimedRequest]) -> Table {
     let mut table =
         Table::new(&[" ended", "took", " stages", " at", " method", "size", " result", " keys", " client"]);

@@ -1,4 +1,9 @@
 //! `status`: all members of a cluster on one screen.
+//!
+//! Servers report *problems*, and a *cause* is a root problem, which is shown once for all servers that have
+//! it. A *finding* is a fault that this command detects itself, by scanning and comparing the servers. A
+//! row's `absence` is the reason why its server did not respond at its endpoint. *Kept history* is history
+//! that clients have compacted, but that `--keep-history` retains.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +46,8 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     let untested = standbys::examine(&cluster.settings, &mut rows).await;
     replicas::add_versions(&cluster, &mut rows).await;
     let agreement = Agreement::of(&scan).await;
-    // If the member lists differ, replacing a member could do harm, so that advice is removed.
+    // If the servers disagree about the member list, replacing a member could do harm. So any advice to
+    // replace one is removed from the problems in `rows`.
     agreement.correct_advice(&mut rows);
     let findings = &[&agreement.findings[..], findings].concat();
     let (members, replicas) = rows.split_at(members.len());
@@ -80,14 +86,15 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         let notes = backups(&servers) + &history(&servers) + &round_trips(&servers, width.is_some());
         let budget = |one: &ServerRow| Some((one.name.clone(), one.overview.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(servers.iter().filter_map(budget).collect());
-        // A terminal gets only a summary line unless memory is short, because the table would have only
-        // zeros.
+        // Each server reports the use of its memory budget. While no server is short of memory, the table of
+        // budgets has only zeros, so a terminal gets a summary line instead.
         let (table, line) = match budgets.are_short() || terminal::width().is_none() {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        // The suggested commands include etcdctl's, which lack `--cluster`. That flag comes first in
-        // `cluster.flags`, and is cut off.
+        // `cluster.flags` is the text of the connection flags for printed commands, and begins with
+        // `--cluster`. Some suggested commands are etcdctl's, which do not accept that flag, so the text
+        // before `--endpoints` is cut off.
         let connection = cluster.flags.find(" --endpoints").map_or("", |at| &cluster.flags[at..]);
         text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref(), connection)))?;
     }
@@ -174,7 +181,8 @@ fn head(servers: &[ServerRow]) -> String {
     }
     format!(
         "{start}, compacted to {}: {}, {}\n\n",
-        // With kept history, `floor` is the compaction that clients see, and `compact_revision` is older.
+        // With kept history, `floor` is the oldest revision that clients can read. The store's real
+        // `compact_revision` is older.
         newest.history.as_ref().map_or(newest.compact_revision, |history| history.floor),
         human::count(usize::try_from(newest.keys).unwrap_or(0), "key", "keys"),
         human::count(usize::try_from(newest.leases).unwrap_or(0), "lease", "leases"),
@@ -202,8 +210,9 @@ fn table(servers: &[ServerRow]) -> Table {
     table
 }
 
-/// Shortens the members' names if the table would otherwise be split into more than two parts, unless the
-/// short names would be ambiguous. Host names lose their domain first.
+/// Shortens the members' names for a terminal of this `width`. A table that is too wide is printed in several
+/// parts, and long names would require more than two. A long host name first loses its domain. If the short
+/// names would be ambiguous, all names stay as they are.
 fn shorten_names(servers: &mut [ServerRow], width: usize) {
     // The width that the other columns need in each part.
     const OTHER_COLUMNS_WIDTH: usize = 65;
@@ -233,6 +242,7 @@ fn fitted_table(servers: &[ServerRow], width: usize) -> String {
     table.fitted(width)
 }
 
+/// The cells of one server in the main table. `newest` is the highest commit index of all servers.
 fn row(server: &ServerRow, newest: u64) -> Vec<String> {
     let Ok(one) = &server.overview else {
         let mut row = vec![server.name.clone(), server.endpoint.clone(), "silent".to_owned()];
@@ -331,7 +341,7 @@ fn backups(servers: &[ServerRow]) -> String {
     state + &encryption(servers).map(|words| format!("  {words}\n")).unwrap_or_default()
 }
 
-/// What can be restored, and whether a drill has proved it.
+/// Describes the range that the backups can restore, and the result of the last drill (a test restore).
 fn restorable(backup: &Backup) -> String {
     let to = Time::local(backup.time);
     let size = human::size(backup.size);
@@ -346,8 +356,8 @@ fn restorable(backup: &Backup) -> String {
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
 }
 
-/// The report on kept history of the member that requests the longest `--keep-history`, since that member
-/// knows why less is kept.
+/// The overview and the report on kept history of the member with the longest `--keep-history`. If the
+/// cluster keeps less history than that flag requests, this member knows the reason.
 fn kept_history(servers: &[ServerRow]) -> Option<(&OverviewResponse, &KeptHistory)> {
     let reports = overviews(servers).filter_map(|one| Some((one, one.history.as_ref()?)));
     reports
@@ -371,8 +381,8 @@ fn history(servers: &[ServerRow]) -> String {
     };
     let why =
         if history.shortfall.is_empty() { String::new() } else { format!(", but {}", history.shortfall) };
-    // Commands query all members for the revision at a time, so the earliest time that any member knows
-    // counts.
+    // `times_since` is the time from which a member can map times to revisions. A command that needs this
+    // mapping queries all members, so the earliest `times_since` counts.
     let times_since = overviews(servers).filter_map(|one| Some(one.history.as_ref()?.times_since)).min();
     let times = match times_since {
         Some(time @ 1..) => format!(" (times are known only for the last {})", time_since(time)),
@@ -439,8 +449,9 @@ fn entry(cause: Cause, connection: &str) -> String {
     format!("{names}: {text}{tag}{details}{command}")
 }
 
-/// Formats a JSON array with an entry for each row, whose advice includes the row's findings. Each other
-/// finding becomes an entry with an error.
+/// Formats a JSON array with an entry for each row. A finding about a row is added to that entry's `advice`,
+/// or to its `error` if it has no overview. A finding that matches no row becomes an entry of its own, with
+/// an `error`.
 fn json(rows: &[ServerRow], findings: &[Finding]) -> String {
     let mut servers = rows.to_vec();
     for row in &mut servers {

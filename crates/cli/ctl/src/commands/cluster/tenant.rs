@@ -266,8 +266,9 @@ async fn list(mut call: Call) -> Result<(), Failure> {
     cluster.finish()
 }
 
-/// Moves the value of `--login` into the global flag `--user`. This drops the `--user` of `tenant set`, which
-/// names the tenant's user, so the caller must read that first.
+/// Replaces the call's flags by the global flags alone, with the value of `--login` as `--user`. Without
+/// `--login`, `--user` stays the login, except in `tenant set`, where it names the tenant's user. The caller
+/// must read the command's own flags first.
 fn take_login(call: &mut Call) -> Result<(), Failure> {
     let login = if call.name == "set" || call.flags.is_given("login") { "login" } else { "user" };
     let mut flags = Flags::new(call.root.shared.iter().collect());
@@ -293,7 +294,7 @@ async fn change(cluster: &Cluster, request: ChangeTenantRequest) -> Result<Chang
     cluster.link().send(request).await.map_err(refusal)
 }
 
-/// As [`failure`], for an RPC about tenants.
+/// Converts the error of an RPC about tenants into the command's failure.
 fn refusal(error: Error) -> Failure {
     match &error {
         _ if is_unknown_rpc(&error) => {
@@ -308,6 +309,8 @@ fn refusal(error: Error) -> Failure {
     }
 }
 
+/// Makes an error's advice name `--login`, which the `tenant` commands use for the login in place of
+/// `--user`.
 fn with_login_hint(failure: Failure) -> Failure {
     Failure { message: failure.message.map(|why| why.replace("--user root", "--login root")), ..failure }
 }
@@ -318,6 +321,7 @@ async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant
         return Vec::new();
     }
     let id = |one: &OverviewResponse| one.header.unwrap_or_default().member_id;
+    // `rows` scans the cluster, and returns one row for each member.
     let rows = cluster.rows().await.into_iter().flat_map(|(rows, _)| rows);
     let all: Vec<OverviewResponse> = rows.filter_map(|row| row.overview.ok()).collect();
     merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
@@ -355,12 +359,14 @@ fn table(tenants: &[Tenant]) -> Table {
         cells.extend(has_rates.then(|| shown_rate(tenant).unwrap_or_default()));
         cells
     };
+    // A leading space makes a column left-aligned.
     let mut heads = vec![" tenant", " prefix", "size", "quota", "used", "keys", "refusals", " user"];
     heads.extend(has_rates.then_some("write rate"));
     Table { rows: tenants.iter().map(row).collect(), ..Table::new(&heads) }
 }
 
-/// Prints a table of tenants below another one, if there are any.
+/// Prints a table of `tenants` below the command's main table. Prints nothing without tenants, or if the
+/// output is JSON.
 fn append(cluster: &Cluster, tenants: &[Tenant]) -> Result<(), Failure> {
     if tenants.is_empty() || cluster.output.format == output::Format::Json {
         return Ok(());

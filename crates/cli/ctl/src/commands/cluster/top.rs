@@ -35,11 +35,10 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// command then waits this long, and requests the counts again.
 const MIN_COUNTING_TIME: Duration = Duration::from_secs(2);
 
-/// The number of rows that is requested from each member, which is as many as a member can have.
+/// The number of rows that is requested from each member. No member has more rows, so all are returned.
 const ROWS: u32 = 10_000;
 
-/// The rates of one row, per second. `error` is the amount by which the row may be too low, and `failures`
-/// counts failed requests.
+/// The rates of one row, per second.
 #[derive(Clone, Copy, Default)]
 struct Rates {
     reads: f64,
@@ -47,10 +46,14 @@ struct Rates {
     lists: f64,
     events: f64,
     bytes: f64,
+    /// The most by which the row's rate may be too low, because a member counts only a limited number of
+    /// names. Shown as `missing/s`.
     error: f64,
+    /// The failed requests. Shown as `errors/s`.
     failures: f64,
-    /// The operations that are timed, and the sum of their times in seconds.
+    /// The operations whose duration was measured.
     timed: f64,
+    /// The sum of their durations, in seconds.
     time: f64,
     /// Not a rate: the longest time, in seconds.
     slowest: f64,
@@ -91,6 +94,7 @@ struct Merged {
     seconds: f64,
     total: Rates,
     rows: Vec<(String, Rates)>,
+    /// The state of each server's memory budget, which limits the memory of requests in flight.
     budgets: Budgets,
 }
 
@@ -251,7 +255,7 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
     let reads_keys = io::stdin().is_terminal() && tty::stdout().is_terminal() && !is_in_background;
     // Without line buffering and echo, `q` acts at once.
-    let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
+    let _terminal_modes = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
     tokio::select! {
         failed = page.repeat(members) => failed,
         () = signals.recv() => Ok(()),

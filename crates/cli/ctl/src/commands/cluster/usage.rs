@@ -1,4 +1,7 @@
 //! `du` and `find`: keys by their size and by their name.
+//!
+//! A response lists its `parts`, each of which is the [`Usage`] of one key or folder. In a `Usage`, `bytes`
+//! is the size of the current versions, and `old_bytes` that of the older versions.
 
 use std::cmp::Reverse;
 
@@ -15,7 +18,7 @@ use crate::base::table::Table;
 use crate::connection::cluster::Cluster;
 use crate::reading::usage::pages;
 
-/// The most rows, keys or folders, in one response.
+/// The maximum number of parts in one response.
 const PAGE: u32 = 10_000;
 
 /// The number of keys that `--largest` lists by default.
@@ -57,6 +60,8 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     };
     let cluster = Cluster::connect(&mut call).await?;
     let fetch_page = async |from| cluster.send(UsageRequest { from, ..request.clone() }).await;
+    // `pages` joins the responses. After each one it passes the parts so far to its second argument, and
+    // stops early if that returns true.
     let mut all = pages(fetch_page, |_| false).await?;
     let total = all.total.clone().unwrap_or_default();
     let rest = outside(&total, &all.parts);
@@ -94,7 +99,8 @@ async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Fai
     let fetch_page = async |from| {
         cluster.send(LargestRequest { prefix: prefix.clone(), limit, from, children: false }).await
     };
-    // Each response has the biggest keys of another part of the range.
+    // Each response has the biggest keys of one section of the key range. `merge` keeps the biggest of all so
+    // far, and returns false so that all pages are read.
     let merge = |parts: &mut Vec<Usage>| {
         parts.sort_by_key(|part| Reverse(part.bytes));
         parts.truncate(limit as usize);
@@ -114,9 +120,9 @@ async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Fai
 }
 
 pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
-    let (part, prefix) = match &call.args[..] {
-        [part] if !part.is_empty() => (text::bytes(part), Bytes::new()),
-        [part, prefix] if !part.is_empty() => (text::bytes(part), text::bytes(prefix)),
+    let (needle, prefix) = match &call.args[..] {
+        [needle] if !needle.is_empty() => (text::bytes(needle), Bytes::new()),
+        [needle, prefix] if !needle.is_empty() => (text::bytes(needle), text::bytes(prefix)),
         _ => {
             return Err(Failure::args(
                 "find needs the text to search for in key names, optionally followed by a prefix",
@@ -129,7 +135,7 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     // One more key than the limit is requested, which shows whether there are more.
     let page = u32::try_from(limit.saturating_add(1)).map_or(PAGE, |wanted| wanted.min(PAGE));
     let fetch_page = async |from| {
-        cluster.send(SearchRequest { prefix: prefix.clone(), text: part.clone(), limit: page, from }).await
+        cluster.send(SearchRequest { prefix: prefix.clone(), text: needle.clone(), limit: page, from }).await
     };
     let mut all = pages(fetch_page, |parts| parts.len() > limit).await?;
     all.next = all.parts.get(limit).map(|next| next.name.clone()).unwrap_or_default();
@@ -137,12 +143,14 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     let mut table = Table::new(&["size", " key"]);
     table.rows = all.parts.iter().map(|key| vec![human::size(key.bytes), human::key(&key.name)]).collect();
     show(&cluster, &table, &all)?;
-    let part = human::key(&part);
+    let needle = human::key(&needle);
     let prefix = (!prefix.is_empty()).then(|| human::key(&prefix));
     match (all.parts.is_empty(), prefix) {
-        (true, None) => eprintln!("No key contains {part}."),
+        (true, None) => eprintln!("No key contains {needle}."),
         (true, Some(prefix)) => {
-            eprintln!("No key contains {part} after the prefix {prefix}. The prefix itself is not searched.")
+            eprintln!(
+                "No key contains {needle} after the prefix {prefix}. The prefix itself is not searched."
+            )
         }
         (false, _) => {}
     }
@@ -156,6 +164,7 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
 /// subfolders.
 fn outside(total: &Usage, folders: &[Usage]) -> Usage {
     let mut rest = total.clone();
+    // The last folder that was subtracted. Its usage includes its subfolders, so they are skipped.
     let mut top = None::<&Bytes>;
     for folder in folders {
         if top.is_none_or(|top| !folder.name.starts_with(top)) {

@@ -1,8 +1,8 @@
 //! `cairn migrate cluster`: moves a running cluster from etcd to Cairn or back, one member at a time.
 //!
-//! **Problem.** The server of a member is replaced on its own machine, which this command cannot reach. The
-//! rest of the work can be done remotely, and is error-prone by hand: transferring leadership, waiting for
-//! followers, comparing data.
+//! **Problem.** The operator must *switch* each member: replace its server program on its machine, where this
+//! command cannot act. The rest of the work can be done remotely, and is error-prone by hand: transferring
+//! leadership, waiting for followers, comparing data.
 //!
 //! **Idea.** The command keeps no state. Each step begins by querying the cluster, so the command can be
 //! stopped at any time and started again.
@@ -93,7 +93,8 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
     let is_dry = call.flags.is_set("dry-run");
     let mut steps = Steps { members, replaced, wait: call.flags.duration("wait") };
     if !is_dry {
-        // An interrupted run may have left a member half switched, which the checks would refuse.
+        // An interrupted run may have left a member down, or a new member as a learner. The checks would
+        // refuse such a cluster, so that run's last step is completed first.
         steps.finish_last().await?;
     }
     if !checks::all(&mut steps.members, &steps.replaced).await? {

@@ -19,9 +19,9 @@ pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
     connected.show(&Printable::AuthStatus(&response))
 }
 
-/// Enables authentication, and first creates what root lacks: the role, as etcdctl does, and also the user if
-/// the command line logs in as root with a password. So a single command, which is safe to repeat, turns
-/// authentication on.
+/// Enables authentication. If the role `root` is missing, it is created first, as etcdctl does. A missing
+/// user `root` is created too, if the command line logs in as root with a password. So a single command,
+/// which is safe to repeat, turns authentication on.
 pub(crate) async fn enable(mut call: Call) -> Result<(), Failure> {
     if !call.args.is_empty() {
         return Err(Failure::args("auth enable command does not accept any arguments"));

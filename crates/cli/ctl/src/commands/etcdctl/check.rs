@@ -20,9 +20,9 @@ use crate::base::signals::Signals;
 use crate::connection::connected::connect;
 use crate::connection::waiting;
 
-/// The duration of the writes.
+/// How long `check perf` writes. It is also the timeout of the initial check that the prefix is unused.
 const DURATION: Duration = Duration::from_secs(60);
-/// The timeout for cleaning up.
+/// The timeout of each request of the cleanup, and of reading a server's metrics.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A workload, with its names for `--load`. `check perf` sends `rate` writes per second from `writers`
@@ -68,8 +68,8 @@ impl WriteStats {
     }
 }
 
-/// Generates put requests. Each key is the prefix followed by `key` bytes, the first of which are random.
-/// Each value is `value` zero bytes.
+/// Generates put requests. `key` and `value` are lengths in bytes. Each key is the prefix followed by `key`
+/// bytes, of which the first eight are random and the rest are zero. Each value consists of zeros.
 struct Writes {
     prefix: String,
     key: usize,
@@ -150,6 +150,7 @@ async fn clean_up(client: &Client, settings: &Settings, prefix: &str, call: &Cal
     Ok(())
 }
 
+/// Shows the progress on standard error, if there is a terminal.
 fn draw(done: usize, total: usize) {
     if is_terminal() {
         tty::stderr().progress(&format!("{done} of {total}"));
@@ -219,9 +220,9 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     print_result(&stats, stats.took.len() as f64 / took, load.rate as f64)
 }
 
-/// Prints whether the throughput and the latencies pass the check. `rate` and `wanted` are in writes per
-/// second.
-fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
+/// Prints whether the throughput and the latencies pass the check. The measured `rate` and the load's
+/// `target_rate` are in writes per second.
+fn print_result(stats: &WriteStats, rate: f64, target_rate: f64) -> Result<(), Failure> {
     let slowest = stats.slowest();
     let deviation = stats.deviation();
     let mut good = print_errors(stats)?;
@@ -229,10 +230,10 @@ fn print_result(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failur
         good &= passes;
         line(if passes { &pass } else { &fail })
     };
-    // etcdctl adds 1 too.
+    // etcdctl prints the truncated rate plus 1, so this command does the same.
     let writes = rate as u64 + 1;
     print_result(
-        rate / wanted > 0.9,
+        rate / target_rate > 0.9,
         format!("PASS: Throughput is {writes} writes/s"),
         format!("FAIL: Throughput too low: {writes} writes/s"),
     )?;

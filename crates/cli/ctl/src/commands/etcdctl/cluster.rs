@@ -95,6 +95,7 @@ fn target_version(call: &Call) -> Result<String, Failure> {
     }
 }
 
+/// Sends a downgrade request, and prints the response. `what` is the name of the action in the output.
 async fn downgrade(
     mut call: Call,
     action: DowngradeAction,

@@ -29,7 +29,7 @@ use crate::base::output::Printable;
 use crate::base::signals::Signals;
 use crate::connection::connected::Connected;
 
-/// The TTL of a candidate's lease, in seconds.
+/// The TTL of the lease of `elect`, in seconds. `lock` uses it too if its `--ttl` is not positive.
 const ELECTION_TTL: i64 = 60;
 /// How long the deletion of the key may continue after a signal. The deletion is not cancelled at once: a
 /// Ctrl-C that ends the job also reaches this process, which must still release the lock.
@@ -48,7 +48,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Creates the key, or finds the one that an attempt without a response has created.
+    /// Creates the key. If the request is retried after a lost response, the key may exist already, and is
+    /// then used.
     async fn enter(client: &Client, name: &str, value: &str, lease: i64) -> Result<Candidate, Error> {
         let prefix = Bytes::from(format!("{name}/"));
         let key = Bytes::from(format!("{name}/{lease:x}"));
@@ -88,10 +89,10 @@ impl Candidate {
         entered
     }
 
-    /// Waits until there is no older key.
+    /// Waits until there is no older key, and returns a read of this process's key.
     async fn wait(&self, client: &Client) -> Result<RangeResponse, Failure> {
         loop {
-            let before = RangeRequest {
+            let newest_older = RangeRequest {
                 key: self.prefix.clone(),
                 range_end: prefix_end(&self.prefix),
                 limit: 1,
@@ -100,7 +101,7 @@ impl Candidate {
                 max_create_revision: self.revision - 1,
                 ..RangeRequest::default()
             };
-            let response = client.call(before, None).await?;
+            let response = client.call(newest_older, None).await?;
             let Some(last) = response.kvs.first() else { break };
             deletion(client, &last.key, response.header.map_or(0, |header| header.revision)).await?;
         }
@@ -124,7 +125,8 @@ impl Candidate {
 
     /// Keeps the key until a signal arrives. Fails with the message `expired` when the lease expires. If
     /// `deleted` is given, it also fails when the key is deleted, which etcdctl does not notice. `deleted`
-    /// has the revision at which the key became the oldest, and the start of the error message.
+    /// has the revision from which the key is watched, and the first words of the error message for a
+    /// deletion.
     async fn hold(
         &self,
         connected: &Connected,
@@ -180,8 +182,8 @@ impl Candidate {
         run_final_requests(connected, self.delete(&connected.client)).await
     }
 
-    /// Deletes the key after a job has exited. Fails if the key is gone already, as after this process was
-    /// paused.
+    /// Deletes the key after a job has exited. Fails if the key is gone already, for example because the
+    /// lease expired while this process was paused.
     async fn withdraw_if_held(&self, connected: &Connected) -> Result<(), Failure> {
         let withdraw = async {
             if self.held_at(&connected.client).await?.is_none() {
@@ -212,8 +214,8 @@ impl Candidate {
     }
 }
 
-/// Runs the last requests of a command. It waits for a member to respond, but only for [`GRACE_AFTER_SIGNAL`]
-/// once a further signal arrives.
+/// Runs the last requests of a command. It waits for their responses for at most `connected.max_wait`, if
+/// that is set. If a signal arrives meanwhile, it waits for at most [`GRACE_AFTER_SIGNAL`] longer.
 async fn run_final_requests(
     connected: &Connected,
     requests: impl Future<Output = Result<(), Failure>>,
@@ -271,8 +273,8 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     let candidate = Candidate::enter_or_give_up(client, &name, "", &session, &mut signals).await?;
     let response = candidate.wait_or_withdraw(&connected, &mut signals).await?;
     let revision = response.header.map_or(0, |header| header.revision);
-    // Under the name `cairn`, the command notices that its key was deleted. Under the name `etcdctl` it does
-    // not, like etcd's.
+    // `is_etcdctl_alias` is true for `cairn lock`, which notices that its key was deleted. It is false for
+    // `etcdctl lock`, which does not notice that, like etcd's own command.
     let notices_loss = is_etcdctl_alias(call.command());
     let Some((program, args)) = run.split_first() else {
         connected.show(&Printable::Get(&response))?;
@@ -384,7 +386,7 @@ async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure
                 start_revision: revision + 1,
                 ..WatchCreateRequest::default()
             },
-            // The next key below the name is the new leader's.
+            // There is no leader. The first key that is created below the name will be the new leader's.
             None => WatchCreateRequest {
                 key: prefix.clone(),
                 range_end: prefix_end(&prefix),

@@ -40,8 +40,8 @@ async fn members(call: &Call, settings: &Settings) -> Result<Vec<Member>, Failur
     Ok(members.members)
 }
 
-/// The health of a voter that has never started. Such a member counts towards the quorum, but has no client
-/// URL to check.
+/// Returns an unhealthy result if `member` is a voter that has never started, and otherwise `None`. Such a
+/// voter counts towards the quorum, but has no client URL to check.
 fn unstarted(member: &Member) -> Option<Health> {
     (member.client_ur_ls.is_empty() && !member.is_learner).then(|| Health {
         endpoint: member.peer_ur_ls.join(","),
@@ -141,7 +141,7 @@ pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
     let revision = call.flags.int("rev");
     let mut all = Vec::new();
-    // The last error, which becomes the command's.
+    // The last error of any endpoint. The command fails with it, after it has printed the other hashes.
     let mut last = None;
     for endpoint in endpoints(&call, &settings).await? {
         let client = call.client(&settings.at(&endpoint)).await?;

@@ -22,14 +22,16 @@ const GRACE: Duration = Duration::from_secs(5);
 const KILL_TIME: Duration = Duration::from_secs(2);
 /// How often the processes are listed while they exit.
 const POLL: Duration = Duration::from_millis(50);
-/// The most listings that look for processes which were started while the others were being paused.
+/// The most rounds in which [`Job::stop`] lists and pauses the job's processes. A further round finds
+/// processes that were started during the previous one.
 const PAUSE_ROUNDS: usize = 10;
 
 /// A running job. This process must start no other program meanwhile, since the job collects the status of
 /// every child.
 pub(crate) struct Job {
     program: Pid,
-    /// The descendants from before the job, such as the `tee` in `cairn lock … > >(tee log)`.
+    /// The descendants that this process had before the job started, such as the `tee` in
+    /// `cairn lock … > >(tee log)`.
     preexisting: Vec<Pid>,
     /// The job's processes in the last listing.
     known: Vec<Pid>,
@@ -107,7 +109,7 @@ impl Job {
 }
 
 /// Sends a signal to each process. Errors are ignored: they occur only for a process that has exited or
-/// belongs to another user, and the next listing shows which.
+/// belongs to another user, and the next listing shows whether the process still runs.
 fn send(processes: &[Pid], signal: Signal) {
     for pid in processes {
         let _ = kill_process(*pid, signal);

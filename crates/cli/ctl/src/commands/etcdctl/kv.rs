@@ -60,7 +60,8 @@ const PREFIX_AND_FROM_KEY: &str = "`--prefix` and `--from-key` cannot be set at 
 const TOO_MANY_ARGUMENTS: &str =
     "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
-/// The range for a key with `--prefix` or `--from-key`.
+/// The `key` and `range_end` of a request, as `--prefix` or `--from-key` selects them. Without either flag,
+/// the end is empty, which means the single key.
 fn open_range(key: &str, flags: &Flags) -> (Bytes, Bytes) {
     let key = text::bytes(key);
     match (flags.is_set("prefix"), flags.is_set("from-key")) {
@@ -300,7 +301,8 @@ pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
     let revision = int(revision, 10).map_err(|error| Failure::new(ERROR, error.to_string()))?;
     let physical = call.flags.is_set("physical");
     // Under the name `cairn`, `--physical` also erases the compacted revisions that `--keep-history` would
-    // retain. The setting `reads_kept_history` makes the request apply to them.
+    // retain. Despite its name, the client setting `reads_kept_history` also makes a compaction apply to
+    // those revisions.
     let erases = physical && is_etcdctl_alias(call.command());
     let (settings, _) = call.settings().await?;
     let until = Some(tokio::time::Instant::now() + call.timeout());

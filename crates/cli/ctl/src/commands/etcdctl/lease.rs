@@ -8,8 +8,8 @@ use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::base::output::{Format, Printable, line};
 
-/// Parses the lease ID, which is the only argument. `usage_error` is the error message for another number of
-/// arguments.
+/// Parses the lease ID, which is the only argument. `usage_error` is the error message if there is not
+/// exactly one argument.
 fn id(call: &Call, usage_error: &str) -> Result<i64, Failure> {
     let [id] = &call.args[..] else { return Err(Failure::args(usage_error)) };
     int(id, 16).map_err(|message| Failure::args(format!("bad lease ID arg ({message}), expecting ID in Hex")))
@@ -38,8 +38,8 @@ pub(crate) async fn time_to_live(mut call: Call) -> Result<(), Failure> {
     // etcdctl connects before it checks the argument. Here the argument is checked first.
     let usage_error = "lease timetolive command needs lease ID as argument";
     let id = id(&call, usage_error)?;
-    // etcdctl has no timeout for this command and the following ones, so `connect_waiting` waits for a
-    // member.
+    // etcdctl has no timeout for `timetolive`, `list` and `keep-alive`. So these commands use
+    // `connect_waiting`, which waits until a member responds.
     let connected = call.connect_waiting().await?;
     let keys = call.flags.is_set("keys");
     let response = connected.send(LeaseTimeToLiveRequest { id, keys }).await;

@@ -22,7 +22,8 @@ fn argument(call: &Call) -> Result<String, Failure> {
 
 /// Finds the ID of the member that `word` names. Returns `None` if `word` is neither a number nor a member's
 /// name. etcd's etcdctl accepts only IDs, but an operator is more likely to know the name of a lost machine.
-/// When run as `etcdctl`, a number is always an ID.
+/// When the binary runs as `etcdctl`, a hexadecimal number is always an ID. When it runs as `cairn`,
+/// [`choose`] decides.
 pub(super) async fn find(
     call: &Call,
     client: &Client,
@@ -38,8 +39,8 @@ pub(super) async fn find(
     if number.is_some() && !is_etcdctl_alias(call.command()) {
         return Ok(number);
     }
-    // If `word` can be an ID, a failure to list the members is ignored, because the change itself then
-    // reports why the cluster cannot make it.
+    // If `word` can be an ID, a failure to list the members is ignored, because the caller's request for that
+    // ID then reports what is wrong with the cluster.
     let members = match client.call(MemberListRequest { linearizable: number.is_none() }, until).await {
         Err(_) if number.is_some() => return Ok(number),
         list => list?.members,
@@ -112,8 +113,8 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
     // The settings for starting the new member.
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let initial_cluster = response.members.iter().flat_map(|member| {
-        let called = if member.id == new { &name } else { &member.name };
-        member.peer_ur_ls.iter().map(move |url| format!("{called}={url}"))
+        let member_name = if member.id == new { &name } else { &member.name };
+        member.peer_ur_ls.iter().map(move |url| format!("{member_name}={url}"))
     });
     let initial_cluster = initial_cluster.collect::<Vec<_>>().join(",");
     text(&format!(
@@ -159,9 +160,9 @@ pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (connected, id) = connect_for(&mut call, &word).await?;
     let id = id.ok_or_else(|| unknown(&call, &word))?;
     let response = match connected.send(MemberPromoteRequest { id }).await {
-        // A follower returns `NotLeader` if it cannot forward the promotion: it cannot pass on a client's
-        // certificate, and the leader may not trust the follower's check of that certificate. The request is
-        // then sent to the leader's TLS address directly.
+        // A follower cannot pass a client's certificate on to the leader, and the leader may not trust the
+        // follower's own check of that certificate. The follower then cannot forward the promotion, and
+        // returns `NotLeader`. So this command sends the request to the leader's TLS address directly.
         Err(error) if error.is(api::Error::NotLeader) => {
             let leader = connected.send(StatusRequest {}).await?.leader;
             let members = connected.send(MemberListRequest { linearizable: false }).await?.members;

@@ -45,14 +45,14 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
     let flags = &call.flags;
     let (name, password) =
         user(flags.text("dest-user"), flags.text("dest-password"), "Destination Password: ", flags)?;
-    let secure = TlsFlags {
+    let tls_flags = TlsFlags {
         cert: flags.text("dest-cert"),
         key: flags.text("dest-key"),
         cacert: flags.text("dest-cacert"),
         insecure_transport: flags.is_set("dest-insecure-transport"),
         ..TlsFlags::default()
     };
-    let (tls, secure) = secure.read()?;
+    let (tls, secure) = tls_flags.read()?;
     let destination_settings = Settings {
         endpoints: vec![destination],
         tls,
@@ -62,7 +62,8 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
         token: String::new(),
         ..connected.settings.clone()
     };
-    // Wait until the destination responds. Only under the name `cairn` is that wait limited.
+    // If the binary is called as `cairn`, fail when the destination does not respond within a time limit.
+    // `etcdctl` has no such limit.
     waiting::for_member(&call, &destination_settings).await?;
     let to = connect(&destination_settings).await?;
     let prefix = flags.text("prefix").to_owned();
@@ -92,13 +93,13 @@ pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
             let _ = line(&copied.load(Ordering::Relaxed).to_string());
         }
     });
-    // The revision that the destination is assumed to have. Without a `--rev` above 1, all keys are copied
-    // first.
-    let start = match flags.int("rev") - 1 {
+    // The source's revision up to which the destination has the data. With a `--rev` above 1, it is assumed
+    // to be the revision before `--rev`. Otherwise all keys are copied first.
+    let mirrored_revision = match flags.int("rev") - 1 {
         ..=0 => mirror.copy_all().await?,
         before => before,
     };
-    mirror.follow(start + 1).await
+    mirror.follow(mirrored_revision + 1).await
 }
 
 impl Mirror {
@@ -153,14 +154,16 @@ impl Mirror {
                 return Err(Failure::new(ERROR, error));
             }
             let mut requests = Vec::new();
-            let mut last = 0;
+            let mut last_revision = 0;
             for event in notice.events {
                 let kind = event.r#type();
                 let Some(kv) = event.kv else { continue };
-                if (last != 0 && kv.mod_revision > last) || requests.len() == self.max_txn_ops {
+                if (last_revision != 0 && kv.mod_revision > last_revision)
+                    || requests.len() == self.max_txn_ops
+                {
                     self.commit(&mut requests).await?;
                 }
-                last = kv.mod_revision;
+                last_revision = kv.mod_revision;
                 let key = self.renamed(&kv.key);
                 requests.push(match kind {
                     EventType::Put => {

@@ -18,7 +18,7 @@ use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::Printable;
 
-/// The name of the role, which is the only argument.
+/// The name of the role, which is the only argument. `what` is the subcommand, for the error message.
 fn name(call: &Call, what: &str) -> Result<String, Failure> {
     let [name] = &call.args[..] else {
         return Err(Failure::args(format!("role {what} command requires role name as its argument")));
@@ -99,6 +99,7 @@ pub(crate) async fn revoke_permission(mut call: Call) -> Result<(), Failure> {
 
 /// The range of a permission, from arguments and flags.
 fn range(args: &[String], flags: &Flags) -> Result<(Bytes, Bytes), Failure> {
+    // As a range end, `\0` leaves the range open. As a key, it is the lowest key.
     let open = Bytes::from_static(b"\0");
     let is_prefix = flags.is_set("prefix");
     let from_key = flags.is_set("from-key");

@@ -41,7 +41,8 @@ pub(super) static FLAGS: [Flag; 4] = [
     ),
 ];
 
-/// How long a state must last before the command acts on it. This is longer than an election.
+/// How long the plan must keep choosing the same wait or refusal before the command treats it as final. This
+/// is longer than an election.
 const CONFIRMATION: Duration = Duration::from_secs(10);
 /// The time after which the command gives up. It is shorter than Helm's default timeout of five minutes.
 const LIMIT: Duration = Duration::from_secs(240);
@@ -100,8 +101,9 @@ pub(super) async fn prepare(mut call: Call) -> Result<(), Failure> {
                     match client.call(MemberRemoveRequest { id }, Some(Instant::now() + call.timeout())).await
                     {
                         Ok(_) => continue,
-                        // An error is only recorded, and the next round checks the member list. The response
-                        // is lost if it has to come from the removed member.
+                        // The removal may have succeeded despite the error, because the response is lost if
+                        // it has to come from the removed member. So the error is only recorded, and the next
+                        // iteration checks the member list.
                         Err(error) => cause = error.to_string(),
                     }
                 }
@@ -143,8 +145,8 @@ impl StatefulSet {
         })
     }
 
-    /// The ordinals and IDs of the members that are pods of this StatefulSet. A member that has never started
-    /// has no name, so its peer URL decides.
+    /// The ordinals and IDs of the members that are pods of this StatefulSet. The ordinal is parsed from the
+    /// peer URL, because a member that has never started has no name.
     fn ordinals(&self, members: &[Member]) -> Vec<(usize, u64)> {
         let ordinal = |url: &String| {
             let (host, _port) = url.split_once("://")?.1.rsplit_once(':')?;
@@ -154,6 +156,7 @@ impl StatefulSet {
         members.iter().filter_map(|one| Some((one.peer_ur_ls.iter().find_map(ordinal)?, one.id))).collect()
     }
 
+    /// Finds the state of the pod with the ordinal `at`, through its metrics port.
     async fn probe(&self, at: usize) -> Pod {
         let endpoint = format!("http://{}-{at}.{}:{}", self.name, self.domain, self.metrics_port);
         let settings = Settings { dial_timeout: PROBE_TIMEOUT, ..Settings::default() };

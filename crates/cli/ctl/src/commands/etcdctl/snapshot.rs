@@ -25,7 +25,7 @@ use crate::connection::waiting;
 
 /// The length of the SHA-256 at the end of the stream.
 const DIGEST_BYTES: usize = 32;
-/// The minimum page size of a database. Its length is a multiple of that.
+/// The minimum page size of a database, in bytes. The length of every database is a multiple of this size.
 const PAGE: u64 = 512;
 
 /// The usage of the command.
@@ -41,6 +41,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
     };
     let path = path.clone();
     let has_timeout = call.flags.is_given("command-timeout");
+    // True if the command was called as `cairn snapshot save`, the alias of etcdctl's command.
     let is_cairn = is_etcdctl_alias(call.command());
     let (mut settings, _) = call.settings().await?;
     settings.accepts_differing_data = is_cairn && call.flags.is_set("force");
@@ -54,7 +55,8 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         output::require_redirection()?;
     }
     let until = tokio::time::Instant::now() + call.timeout();
-    // Wait until the endpoint responds. Only under the name `cairn` is that wait limited.
+    // Under the name `cairn`, wait a limited time for the endpoint to respond. Under the name `etcdctl`, this
+    // call returns at once. The exit code of a failed save is `INTERRUPTED`, whatever the cause.
     waiting::for_member(&call, &settings)
         .await
         .map_err(|failure| Failure { code: INTERRUPTED, ..failure })?;
@@ -66,8 +68,8 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         if !is_cairn {
             return save_file(&client, endpoint, &path, format!("{path}.part")).await;
         }
-        // `cairn` downloads into a new directory, because `{path}.part`, the name that etcdctl uses, may be a
-        // file or a link of the operator's.
+        // `cairn` downloads into a new directory, because the operator may already have a file or a symbolic
+        // link at `{path}.part`, the name that etcdctl uses.
         let dir = Path::new(&path).parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new("."));
         let scratch = Scratch::within(dir)
@@ -95,6 +97,7 @@ async fn save_file(client: &Client, endpoint: &str, path: &str, part: String) ->
         .mode(0o600)
         .open(&part)
         .map_err(|error| format!("could not open {part} (open {part}: {})", system_words(&error)))?;
+    // This guard removes the partial file if the download fails or is interrupted.
     let _unfinished = Unfinished::new(part.clone().into());
     info("created temporary db file", &[("path", Field::Text(&part))]);
     let version = download(client, endpoint, &mut file).await?;

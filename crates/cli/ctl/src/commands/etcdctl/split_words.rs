@@ -37,8 +37,8 @@ pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns the string and the rest of the
-/// line.
+/// Reads a string in double quotes or backquotes, as `%q` does in Go's `Sscanf`. Returns the string and the
+/// rest of the line.
 pub(crate) fn scan_quoted(line: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(rest) = line.strip_prefix('`') {
         let (word, rest) = rest.split_once('`')?;
@@ -48,7 +48,7 @@ pub(crate) fn scan_quoted(line: &str) -> Option<(Vec<u8>, &str)> {
     Some((unquote(&text::of(as_utf8(word).as_bytes()))?.0, rest))
 }
 
-/// The length of the string in double quotes with which `line` begins, with both quotes.
+/// The length of the string in double quotes at the start of `line`, including both quotes.
 fn double_quoted_length(line: &str) -> Option<usize> {
     let mut bytes = line.strip_prefix('"')?.bytes().enumerate();
     loop {

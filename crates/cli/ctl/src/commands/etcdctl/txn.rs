@@ -43,8 +43,8 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     connected.show(&Printable::Txn(&response))
 }
 
-/// Standard input. As in etcdctl, it has a buffer of its own, so a `put` without a value does not read the
-/// following lines.
+/// Standard input, behind a buffer of its own, as in etcdctl. A `put` without a value reads its value from
+/// standard input directly, and so does not consume the lines that are already in this buffer.
 struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
 impl Lines {

@@ -1,4 +1,5 @@
-//! `watch`: prints events, interactively too, and runs a command for each event.
+//! `watch`: prints events, and runs the command after `--`, if any, for each event. With `--interactive`, it
+//! reads the watch requests from standard input.
 
 use std::io::{self, BufRead as _};
 use std::sync::Arc;
@@ -57,8 +58,8 @@ pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
     Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Splits the arguments into the keys and the command after `--`. The parser has removed the `--` from
-/// `args`, so its position is found in the raw `line`.
+/// Splits the arguments into `keys` (the key and the range end) and `run` (the command after `--`). The
+/// parser has removed the `--` from `args`, so its position is found in the raw `line`.
 fn arguments(
     args: &[String],
     line: &[String],
@@ -82,6 +83,7 @@ fn arguments(
     if keys.is_empty() { Err(BAD_NUMBER.to_owned()) } else { Ok((keys, run)) }
 }
 
+/// Builds the request that creates the watch. `keys` has the key, and optionally the range end.
 fn create(keys: &[String], flags: &Flags) -> Result<WatchCreateRequest, String> {
     let key = text::bytes(keys.first().map_or("", String::as_str));
     let is_prefix = flags.is_set("prefix");
@@ -103,7 +105,8 @@ fn create(keys: &[String], flags: &Flags) -> Result<WatchCreateRequest, String> 
     })
 }
 
-/// Prints the responses of a watch until it ends. Requests progress when `progress` is notified.
+/// Prints the responses of a watch until it ends, and executes the command `run` for each event. Requests
+/// progress when `progress` is notified.
 async fn follow(
     mut watch: Watch,
     output: Output,
@@ -217,7 +220,9 @@ async fn interactive(mut call: Call, env_range: &EnvRange) -> Result<(), Failure
     }
 }
 
-/// Creates the watch for a line. The error is an exit code and a message; with code 0 the command continues.
+/// Creates the watch for one interactive line, and returns it with the command to run for each event. The
+/// error is an exit code and a message. Code 0 means that the caller only prints the message, and reads the
+/// next line.
 fn open(
     line: &[String],
     env_range: &EnvRange,

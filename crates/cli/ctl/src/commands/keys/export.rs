@@ -23,6 +23,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect(&mut call).await?;
     // The output is always JSON. This call only refuses formats such as `table`.
     cluster.output.is_json("export")?;
+    // Fails if the data of the connected member may be stale or corrupt.
     cluster.require_current()?;
     let mut pages = Pages::new(&cluster, &prefix);
     if call.flags.is_given("at") {
@@ -54,6 +55,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
             done += 1;
         }
         out.flush()?;
+        // The meter shows the progress. It is left out if the JSON goes to a terminal.
         if !tty::stdout().is_terminal() {
             meter.show(done, total);
         }

@@ -18,7 +18,9 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     }
     let mut request = kv::get_request(&call.args, &call.flags)?;
     let cluster = match Cluster::connect(&mut call).await {
-        // The exit code must be that of `etcdctl get`, which is 2 only if a login fails.
+        // `etcdctl get` exits with `BAD_CONNECTION` only if its login fails. Without `--user` there is no
+        // login, so a failed connection exits with `ERROR`, as it does there. etcdctl has no `--at`, so with
+        // that flag the code is not changed.
         Err(failure)
             if failure.code == BAD_CONNECTION && at.is_empty() && call.flags.text("user").is_empty() =>
         {
@@ -31,8 +33,8 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     }
     if !request.serializable {
         cluster.require_current()?;
-        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to
-        // date.
+        // A learner refuses linearizable reads, so it gets a serializable one. That is safe, because
+        // `require_current` has just checked that the learner reaches a quorum and has current data.
         request.serializable = cluster.link().is_learner();
     }
     let client = cluster.link().client;

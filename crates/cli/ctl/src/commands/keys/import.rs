@@ -1,8 +1,8 @@
 //! `import`: writes the keys of a file.
 //!
 //! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a
-//! [`Decision`] for each key. The prompt and the writing are shared with `undo`. So a key that changes after
-//! the plan was made is left alone, and repeating the command resumes an import.
+//! [`Decision`] for each key. The code that prompts and writes is shared with `undo`. As in an undo, a key
+//! that changes after the plan was made is left alone, and repeating the command resumes an interrupted run.
 
 mod formats;
 mod probe;
@@ -37,8 +37,9 @@ use crate::writing::quota;
 use crate::writing::rates::Rates;
 use crate::writing::write::{self, Batches, RequestSize, Written};
 
-/// The approximate bytes besides its key and value that a key adds to the database, and to a tenant.
+/// The approximate bytes that a write adds to the database, besides its key and value.
 const ROW_OVERHEAD: i64 = 64;
+/// The approximate bytes that a new key adds to its tenant's usage, besides the key and its value.
 const TENANT_OVERHEAD: i64 = 10;
 
 /// What happens to a key of the file. Here [`Action::PutBack`] means that the key is created.
@@ -123,7 +124,8 @@ struct Import<'a> {
     largest: Option<(Entry, Decision)>,
     /// Whether a key is written that needs the lease of `--ttl`.
     has_leased: bool,
-    /// The number of keys that keep their lease with `--include-leased`, although they have none in the file.
+    /// The number of keys that will expire because they keep their lease in the cluster (`--include-leased`),
+    /// although they have no lease in the file.
     expiring: usize,
     /// The tenants, each with the bytes that the writes add to it.
     tenants: Vec<(Tenant, i64)>,
@@ -184,7 +186,8 @@ impl<'a> Import<'a> {
         let gets_lease = lacks_lease && flags.is_given("ttl");
         let is_same = now.is_some_and(|now| now.has_same_value) && !loses_lease && !gets_lease;
         // The actions are shared with `undo`. Here `Spared` skips Kubernetes' compaction counter, and
-        // `Expired` skips a key that had a lease in the file, if no flag decides what it gets instead.
+        // `Expired` skips a key that has a lease only in the file, unless `--ttl` or `--without-lease` is
+        // given. `Lock` skips the key of a lock, and `Leased` a key with a lease in the cluster.
         let action = match now {
             _ if is_same && !has_extra_lease => Action::AlreadyDone,
             _ if is_compaction_counter(&entry.key) => Action::Spared,
@@ -225,7 +228,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Prints the keys whose action passes the filter. Unchanged ones are only counted.
+    /// Prints the keys whose action passes the filter. Keys that already match the file are never printed.
     fn list(&self, filter: impl Fn(Action) -> bool) -> Result<(), Failure> {
         let is_listed =
             |decision: &Decision| decision.action != Action::AlreadyDone && filter(decision.action);
@@ -264,7 +267,8 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Writes the plan, and updates `decisions` with the results. Returns the reason if it stopped early.
+    /// Writes the plan, and updates `decisions` with the results. `granted` is the ID of the lease for
+    /// `--ttl`, or 0. Returns the reason if the writing stopped early.
     async fn write(&mut self, granted: i64, reverse: &mut Reverse) -> Result<Option<Failure>, Failure> {
         let cluster = self.cluster;
         let mut rules = Rules::default();
@@ -303,7 +307,8 @@ impl<'a> Import<'a> {
         // Collects what is written, for the command that undoes the import.
         let mut reverse = Reverse::default();
         let stop = self.write(granted, &mut reverse).await?;
-        // The writing has caught SIGINT and SIGTERM. From here on they terminate the process again.
+        // `write` has installed handlers for SIGINT and SIGTERM. From here on these signals terminate the
+        // process again.
         crate::base::default_signals::restore();
         self.list(|action| self.is_json || !action.writes())?;
         consent::print_text(self.is_json, &report::summary(&self.decisions, true))?;
@@ -352,7 +357,8 @@ impl Plan for Import<'_> {
     /// writers.
     async fn check(&self) -> Result<(), Failure> {
         for (tenant, growth) in self.tenants.iter().filter(|(_, growth)| *growth > 0) {
-            // The quota check takes steps, so one step stands for all writes to the tenant.
+            // `quota::check` expects a list of `Step`s, so one artificial step carries the growth of all
+            // writes to the tenant.
             let sum = Step { growth: *growth, ..Step::new(tenant.prefix.clone(), Action::PutBack, None, 0) };
             quota::check(std::slice::from_ref(tenant), &[sum])?;
         }

@@ -1,9 +1,11 @@
 //! `ls`: one level of folders and keys.
 //!
-//! If a page ends inside a folder, the next page begins after that folder. Each page has up to twice the keys
-//! of the last, so one request covers many small folders. Once a page of the full size lies within one
-//! folder, the pages start small again, so that little of a large folder is read. `-l` shows no value inside
-//! a folder, so values are requested only while the pages have keys outside of folders.
+//! Keys are read in *pages*, one range request each. If a page ends inside a folder, the next page begins
+//! after that folder. Each page has up to twice the keys of the previous page, so one request covers many
+//! small folders. Once the pages have stopped growing and one lies entirely within a folder, the pages start
+//! small again, so that little of a large folder is read. `-l` shows the values of the keys at the listed
+//! level, but none from inside its folders. So values are requested only while the pages have keys at the
+//! listed level.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +26,7 @@ use crate::reading::pages::Pages;
 
 /// The number of leases whose TTL is requested concurrently.
 const CONCURRENT: usize = 64;
-/// The characters of a value that `-l` shows.
+/// The most characters of a value that `-l` shows.
 const VALUE_WIDTH: usize = 200;
 
 enum Entry {
@@ -48,6 +50,7 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     let is_long = call.flags.is_set("long");
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = cluster.output.is_json("ls")?;
+    // Fails if the data of the connected member may be stale.
     cluster.require_current()?;
     let open = |prefix: &Bytes| {
         let mut pages = Pages::new(&cluster, prefix);
@@ -91,8 +94,8 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     if table.rows.is_empty() { Ok(()) } else { table.print() }
 }
 
-/// Chooses the start and size of the page after these entries, and whether it has values. Removes the entries
-/// that it must read again.
+/// Chooses the start and the size of the next page, and whether that page has values. `entries` are those of
+/// the current page; any that the next page will read again are removed.
 fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool) {
     let first_key = entries.iter().enumerate().find_map(|(at, entry)| match entry {
         Entry::Key(pair) => Some((at, pair.key.clone())),
@@ -100,8 +103,8 @@ fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool
     });
     let had_values = !pages.request.keys_only;
     pages.request.keys_only = !is_long || first_key.is_none();
-    // `-l` needs the value of a key in a page that was read without values, so the listing continues from
-    // that key.
+    // If this page was read without values, but has a key whose value `-l` must show, the next page reads
+    // again from that key, with values.
     if let Some((at, key)) = first_key.filter(|_| is_long && !had_values) {
         entries.truncate(at);
         return pages.restart_at(key);

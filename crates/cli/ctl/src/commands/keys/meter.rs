@@ -8,6 +8,7 @@ const STEP: usize = 2_000;
 /// A progress line at the bottom of standard error, if that is a terminal. The line is erased when this value
 /// is dropped.
 pub(super) struct Meter {
+    /// The label at the start of the line, which says what the command is doing.
     phase: &'static str,
     /// The number of keys at the last update.
     shown: usize,

@@ -77,6 +77,7 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
         }))
     };
     let goal_index = statuses().await?.iter().map(|status| status.raft_index).max().unwrap_or(0);
+    // The message about the first member that has not applied `goal_index` in time.
     let mut behind = None;
     for (name, link) in members {
         if let Err(why) = catch_up(link, goal_index, max_wait).await {
@@ -103,8 +104,9 @@ async fn compare_once(members: &[(String, Link)], max_wait: Duration) -> Result<
                 .to_owned(),
         ));
     }
-    // Different hashes are reported even if a member is behind, because its different data may be the cause:
-    // the other members disconnect a corrupt member.
+    // If a member is behind, the result is `NotCompared`, unless the hashes differ. A difference is still
+    // reported, because it may explain why the member is behind: the other members disconnect a corrupt
+    // member.
     Ok(behind.filter(|_| !matches!(keys, Keys::Different(_))).map_or(keys, Keys::NotCompared))
 }
 

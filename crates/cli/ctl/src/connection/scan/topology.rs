@@ -76,11 +76,12 @@ pub(crate) enum Kind {
     Former,
     /// A process runs, but does not serve clients yet.
     Waiting,
-    /// Nothing responds at a named endpoint, which no missing member advertises.
+    /// Nothing responds at a named endpoint, and that endpoint is not already reported as an absent member's.
     Unresponsive,
 }
 
-/// A problem that a scan has found, other than an absent member.
+/// A problem that a scan has found. An *absent* member, which has responded at no address, is reported in its
+/// [`ServerRow`] instead.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Finding {
     pub(crate) kind: Kind,
@@ -97,7 +98,7 @@ pub(crate) struct Topology {
     pub(crate) members: Vec<ServerRow>,
     /// The replicas at named endpoints, sorted by name.
     pub(crate) replicas: Vec<ServerRow>,
-    /// False if the named endpoints lead to replicas only.
+    /// Whether at least one named endpoint leads to a member, and not to a replica.
     pub(crate) names_member: bool,
     pub(crate) findings: Vec<Finding>,
 }
@@ -146,7 +147,8 @@ impl Process {
         self.reports(|own| own.fence.is_some())
     }
 
-    /// Whether this is a replica that reports itself as not replicating, and that no quorum has confirmed.
+    /// Whether this process is a replica that reports itself as not replicating, while no quorum has
+    /// confirmed it as up to date.
     fn is_stale_replica(&self) -> bool {
         let is_stale =
             self.reports(|own| own.replicas.iter().any(|one| one.id == self.id() && !one.is_current));
@@ -202,9 +204,9 @@ impl Process {
         if !is_current || !anchor.has_quorum || self.members.is_empty() {
             return false;
         }
-        // A list that lacks the anchor may be a damaged list of the same cluster. That is assumed if both
-        // members have the same leader in the same term, or if the list has, instead of the anchor, an
-        // unstarted learner with the anchor's peer URLs.
+        // If this member's list lacks the anchor, the list may be damaged and still belong to the same
+        // cluster. Damage is assumed in two cases: both members have the same leader in the same term, or the
+        // list has an unstarted learner with the anchor's peer URLs in place of the anchor.
         let peer_urls = anchor.listed(anchor.id()).map(|member| &member.peer_ur_ls);
         let has_anchors_urls =
             |one: &Member| one.is_learner && one.name.is_empty() && Some(&one.peer_ur_ls) == peer_urls;
@@ -234,16 +236,16 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
         // The criteria are compared in the order of the tuple below. A fenced cluster has been replaced by a
         // promoted replica.
         let is_informed = (!one.members.is_empty(), one.has_quorum, !one.is_fenced());
-        let votes = (!one.is_replica(), !one.status.is_learner);
+        let role_rank = (!one.is_replica(), !one.status.is_learner);
         let progress = if one.has_quorum { 0 } else { one.status.raft_applied_index };
         // Cairn reports more than etcd, and a damaged member is less reliable.
         let is_undamaged_cairn = one.reports(|own| !own.cairn_version.is_empty() && !own.is_damaged);
         (
             is_informed,
-            votes,
+            role_rank,
             progress,
-            // If member lists differ, the wrong list has a nameless learner that never started instead of a
-            // member, so more names are better.
+            // In a damaged member list, an unstarted learner without a name takes the place of a real member.
+            // So the list with more names is preferred.
             (one.members.iter().filter(|member| !member.name.is_empty()).count(), one.members.len()),
             is_undamaged_cairn,
             Reverse((one.cluster_id(), one.id(), address)),
@@ -280,7 +282,8 @@ impl Topology {
                     if visit.is_named {
                         topology.add_named((&visit.address, process), relation, (address, anchor));
                     }
-                    // This reason is used only for an absent member that advertises this address.
+                    // If an absent member advertises this address, the reason for its absence is that another
+                    // process responds here. Otherwise the text is unused.
                     leads_elsewhere(&visit.address, relation)
                 }
             };
@@ -315,7 +318,8 @@ impl Topology {
         self.members.iter().filter_map(|row| Some(format!("{}: {}", row.name, row.absence.as_ref()?)))
     }
 
-    /// Records the findings for the process at a named endpoint, and its row if it is a replica.
+    /// Records the findings for the process at the named endpoint `other`, and its row if it is a replica.
+    /// `own` is the anchor's address.
     fn add_named(
         &mut self,
         (other, process): (&str, &Process),
@@ -385,8 +389,9 @@ impl Topology {
         };
         for row in &self.members {
             let against = accusers_of(row);
-            // A member with a wrong secret reports that all others lack its secret. So a member is blamed
-            // only if it has at least as many accusers as one of its accusers has.
+            // A member's *accusers* (`against`) are the members that report it as lacking their secret. A
+            // member with a wrong secret accuses all others too, so one accusation proves nothing. A member
+            // is blamed only if it has at least as many accusers as one of its accusers has.
             if against.iter().any(|other| accusers_of(other).len() <= against.len()) {
                 let names: Vec<&str> = against.iter().map(|other| other.name.as_str()).collect();
                 let is_admitted = against

@@ -20,10 +20,12 @@ impl Case {
         self
     }
 
+    /// The configuration that the folder specifies for `m1`.
     fn wanted(&mut self) -> &mut Config {
         self.goal.configs.get_mut("m1").unwrap()
     }
 
+    /// Changes a setting of `m1` in the folder.
     fn set(&mut self, name: &str, value: &str) {
         self.wanted().variables.insert(format!("ETCD_{name}"), value.to_owned());
     }
@@ -48,10 +50,12 @@ impl Case {
         self.goal.packages.iter_mut().for_each(|package| package.binary = "newer".to_owned());
     }
 
+    /// Allows `apply` to overwrite changes that were made on `m1` outside the folder.
     fn overwrite(&mut self) {
         self.goal.overwrite.insert("m1".to_owned());
     }
 
+    /// Removes `m2` from the folder, and revokes its peer certificate.
     fn revoke(&mut self) {
         self.goal.configs.remove("m2");
         self.goal.revoked.insert("m2".to_owned());
@@ -61,6 +65,7 @@ impl Case {
             .for_each(|config| config.tls[1].revoked = Some(["m2-0".to_owned()].into()));
     }
 
+    /// Makes another program on `m1` listen on `address`.
     fn listen(&mut self, address: &str) -> &mut Case {
         self.machine("m1").preflight.listeners.push(address.parse().unwrap());
         self
@@ -75,7 +80,8 @@ impl Case {
         self.facts.machines.extend(hosts.split(' ').map(|host| (host.to_owned(), Err(String::new()))));
     }
 
-    /// Makes `m1` write encrypted backups, and gives the folder the settings `wanted` instead.
+    /// Makes the running `m1` write encrypted backups, while the folder has only the backup settings in
+    /// `wanted`.
     fn encrypted(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_URL", "s3://b").edit("BACKUP_KEY_FILE", "/etc/cairn/key").overwrite();
         let machine = self.machine("m1");
@@ -83,7 +89,8 @@ impl Case {
         wanted.iter().for_each(|(name, value)| self.set(name, value));
     }
 
-    /// Installs a backup key on `m1`, and gives the folder the files `wanted`, as names with digests.
+    /// Installs the backup key file `key`, with the digest `old`, on `m1`. The folder gets the key files in
+    /// `wanted`, each a name and a digest.
     fn keys(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_KEY_FILE", "/etc/cairn/key")
             .machine("m1")

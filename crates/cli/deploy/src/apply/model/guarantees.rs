@@ -1,5 +1,8 @@
-//! Tests the guarantees of `apply` for machines that are unfit, full or removed, and after an unfinished
-//! creation.
+//! Tests the guarantees of `apply` for machines that are unfit, have a full disk or are removed, and after an
+//! unfinished creation. A machine is *unfit* if a server could not work on it.
+//!
+//! A `Model` simulates the machines `m0`, `m1` and so on, and its `operator` edits the folder. An *event* is
+//! a request of `apply` to the model, before which a fault can be injected.
 
 use super::*;
 use crate::apply::facts::Share;
@@ -27,6 +30,8 @@ impl Model {
         ["has another program", "cannot resolve", "cannot keep its data", "has no working mount"][way]
     }
 
+    /// Whether the clients' revocation list on `host` has exactly the revoked certificates of users, which
+    /// are `operator.users`.
     fn rejects_users(&self, host: &str) -> bool {
         self.nodes[host].machine.config.tls[0].revoked.as_ref() == Some(&self.operator.users)
     }
@@ -83,17 +88,18 @@ fn a_lost_machine_is_replaced_without_the_share() {
 
 #[test]
 fn an_unfinished_creation_fails_until_create_finishes_it() {
-    let mut events = Model::new(3, 0);
+    let mut faultless = Model::new(3, 0);
     let mut unfinished = 0;
-    events.apply().unwrap();
-    for event in 1..=events.events {
+    faultless.apply().unwrap();
+    for event in 1..=faultless.events {
         for fault in [Fault::LostLock, Fault::EarlyFailure, Fault::LateFailure] {
             let mut model = Model::new(3, 0);
             model.fault = Some((event, fault, "m1".to_owned()));
             let _ = model.apply();
             (model.fault, model.operator.goal.creates) = (None, false);
             (0..3).for_each(|_| model.pause());
-            // A run that succeeds asserts that authentication is on.
+            // This run has no `--create`. It may also succeed, and `Model::apply` then asserts that
+            // authentication is on.
             unfinished += u32::from(model.apply().is_err_and(|why| why.contains(UNFINISHED)));
             model.operator.goal.creates = true;
             model.apply().unwrap();
@@ -105,6 +111,8 @@ fn an_unfinished_creation_fails_until_create_finishes_it() {
 #[test]
 fn a_user_is_revoked_at_all_machines_that_do_not_fail() {
     let healthy = running(3, 1);
+    // `failing` has one bit for each of the four machines, set if its disk is full. `job` selects a further
+    // change in the same run.
     for (failing, job) in (1..15).flat_map(|failing| (0..4).map(move |job| (failing, job))) {
         let mut model = healthy.clone();
         let hosts = Vec::from_iter(healthy.nodes.keys());
@@ -156,9 +164,9 @@ fn a_removed_machine_is_revoked_despite_any_interruption() {
                 model.operator.goal.configs.keys().map(|other| &model.nodes[other].machine.config.tls[1]);
             Vec::from_iter(lists.map(|tls| tls.revoked.as_ref().unwrap().contains(&format!("{host}-0"))))
         };
-        let mut whole = removed.clone();
-        whole.apply().unwrap();
-        for event in 1..=whole.events {
+        let mut uninterrupted = removed.clone();
+        uninterrupted.apply().unwrap();
+        for event in 1..=uninterrupted.events {
             let mut model = removed.clone();
             model.fault = Some((event, Fault::Interruption, host.to_owned()));
             model.apply().unwrap_err();
@@ -185,6 +193,8 @@ fn a_machine_that_was_off_during_its_removal_is_remembered() {
             model.apply().unwrap();
             assert!(model.dry_run().unwrap().notes.concat().starts_with(&format!("{host} was removed from")));
         }
+        // The folder remembers the machine until (0) it returns, (1) its certificate is revoked, or (2) the
+        // history forgets it and its host gets a new certificate.
         match ending {
             0 => {
                 model.heal(host, &Node::default());

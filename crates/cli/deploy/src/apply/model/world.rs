@@ -19,11 +19,13 @@ pub(super) struct Node {
     pub machine: Machine,
     pub is_off: bool,
     pub lacks_ssh: bool,
+    /// Whether the machine's disk is full.
     pub is_full: bool,
     /// Whether the machine cannot work: its ports are in use, its name does not resolve, or its directory is
     /// inaccessible.
     pub is_unfit: bool,
-    /// The CAs that the process has had, whose connections may still be open.
+    /// All peer CAs that the process has trusted since its start. Connections that were accepted under any of
+    /// them may still be open.
     pub trusted: BTreeSet<String>,
     /// The configuration before the last step, which `put_back` restores.
     earlier: Config,
@@ -37,7 +39,7 @@ pub(super) enum Fault {
     PowerCut,
     Crash,
     NoSsh,
-    /// One session ends, and with it the lock.
+    /// The SSH session to one machine ends, which releases the run's lock on that machine.
     LostLock,
     FullDisk,
     /// The next step fails at its first command.
@@ -67,7 +69,8 @@ pub(super) struct Model {
     /// Whether a step of this run has failed.
     pub has_failed: bool,
     pub performed: BTreeSet<(Action, String)>,
-    /// Whether this run has revoked machines, a step that includes the installation of the lists.
+    /// Whether this run has revoked the certificates of machines. That step also installs the revocation
+    /// lists, so `Action::Lists` may then be repeated.
     pub has_revoked: bool,
     /// False if a fault has happened since the last observation. A run cannot know of such a fault, so the
     /// quorum is then not asserted.
@@ -95,6 +98,7 @@ impl Model {
             ..Process::default()
         });
         node.trusted = config.tls[1].cas.clone();
+        // A start lasts 1, 9 or 17 seconds, so that some starts outlast one `pause`.
         node.serves_at = id + 1 + id % 3 * 8;
     }
 
@@ -125,7 +129,8 @@ impl Model {
             && secrets(one).any(|secret| secrets(other).any(|second| secret == second))
     }
 
-    /// The machines that reach a leader.
+    /// The machines that reach the leader. The model's leader is the voter that is linked to the most
+    /// machines, provided that these include a majority of the voters.
     fn served(&self) -> Hosts {
         let reached = |one: &String| {
             Hosts::from_iter(self.nodes.keys().filter(|other| self.are_linked(one, other)).cloned())
@@ -176,6 +181,7 @@ impl Model {
         }
     }
 
+    /// Injects a fault at `host`.
     pub(super) fn suffer(&mut self, fault: Fault, host: &str) {
         self.is_observed = false;
         self.has_lost_lock |= matches!(fault, Fault::LostLock) && self.sessions.contains(host);
@@ -194,6 +200,8 @@ impl Model {
         !self.nodes[host].is_off && !self.nodes[host].lacks_ssh
     }
 
+    /// Counts one request to the model, and injects the planned fault if it is due. Fails if the run is
+    /// interrupted or has lost a lock.
     fn event(&mut self) -> Result<(), String> {
         self.events += 1;
         match self.fault.clone() {
@@ -232,8 +240,8 @@ impl Model {
         failure.map_or(Ok(()), |_| Err("a command has failed".to_owned()))
     }
 
-    /// Changes the variables to what a machine reports: a value that the folder does not have appears only as
-    /// a digest.
+    /// Masks the variables as a machine's report does: a value that the folder does not have appears only as
+    /// a digest, which `stand_in` imitates.
     fn seal(&self, variables: &mut Variables) {
         let configs = || self.operator.goal.configs.values();
         let stand_in = |text: &str| {
@@ -255,6 +263,8 @@ impl Model {
         }
     }
 
+    /// Installs the files of `action` on a machine, and restarts its server if necessary. `seen` is the
+    /// machine as the run has observed it. `finishes` is false if the step fails after installing the files.
     fn change(&mut self, action: Action, host: &str, seen: &Machine, finishes: bool) {
         assert!(self.sessions.contains(host), "{host} is not locked");
         assert!(!self.nodes[host].is_unfit, "{host} cannot work");
@@ -364,8 +374,11 @@ impl World for Model {
             return Err("no space".to_owned());
         }
         self.guarded(host, |model, finishes| {
-            let is_part = model.has_revoked && action == Action::Lists;
-            assert!(is_part || model.performed.insert((action, host.to_owned())), "{action:?} is repeated");
+            let is_part_of_revocation = model.has_revoked && action == Action::Lists;
+            assert!(
+                is_part_of_revocation || model.performed.insert((action, host.to_owned())),
+                "{action:?} is repeated"
+            );
             let goal = &model.operator.goal;
             match action {
                 Action::Authenticate => {

@@ -9,9 +9,10 @@ use crate::apply::facts::{Facts, Goal, listed};
 use crate::apply::plan::{Action, Plan, Step, client_list, plan};
 
 /// Performs a step that withdraws access. If a machine fails, this performs all remaining steps that withdraw
-/// access, and then returns an error. `Action::ClientList` always ends that way, because it is planned only
-/// when the rest of the change is impossible. `before` has the facts from before the step, and
-/// `performed_steps` has the steps that this run has performed.
+/// access, and then returns an error. `Action::ClientList`, which installs the revocation list for clients,
+/// ends with an error even if it succeeds, because it is planned only when the rest of the change is
+/// impossible. `before` has the facts from before the step, and `performed_steps` has the steps that this run
+/// has performed.
 pub(super) fn withdraw(
     world: &mut dyn World,
     goal: &Goal,
@@ -35,8 +36,8 @@ pub(super) fn withdraw(
 struct Failures {
     /// The machines on which a step has failed, each with the error. They count as unreachable from then on.
     hosts: BTreeMap<String, String>,
-    /// Set if a machine has got its files, and no longer responds. The same files could stop the other
-    /// machines, so only the list for clients is still installed.
+    /// Set if a machine no longer responds after a step has installed files on it. The same files could stop
+    /// the other machines, so from then on only `Action::ClientList` runs.
     verification_error: Option<String>,
 }
 
@@ -71,6 +72,8 @@ impl Failures {
             };
             let exposed = exposed(goal, &facts);
             facts.machines.extend(self.hosts.iter().map(|(host, why)| (host.clone(), Err(why.clone()))));
+            // `left_out` has, by host, the reason why a machine will still differ from the folder. A reason
+            // for the whole cluster has the empty host.
             let (next, left_out) = match plan(goal, &facts) {
                 Ok(plan) => (plan.steps.into_iter().next(), plan.left_out),
                 Err(why) => (None, [(String::new(), why)].into()),
@@ -105,6 +108,8 @@ fn exposed(goal: &Goal, facts: &Facts) -> Vec<String> {
     // Index 1 selects the revocation list for peers.
     let for_peers =
         in_use.filter(|(_, config, machine)| config.new_revocations(&machine.config, 1).next().is_some());
+    // `admitting_users` returns the machines that still accept a user's revoked certificate. The function
+    // `listed` joins names with commas.
     let places = [
         ("users", listed(goal.admitting_users(facts))),
         ("machines", listed(for_peers.map(|(host, ..)| host))),

@@ -36,7 +36,8 @@ impl Mounts {
         Self(read(Path::new("/proc/self/mounts")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into()))
     }
 
-    /// Whether an absolute path, which need not exist, is on a writable mount other than the root.
+    /// Whether an absolute path, which need not exist, is on a writable mount other than the root. `None` if
+    /// there is no mount table, or the path cannot be resolved.
     pub(super) fn is_on_volume(&self, path: &Path) -> Option<bool> {
         let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
         let path = path.ancestors().find_map(resolve)?;
@@ -49,8 +50,9 @@ impl Mounts {
     }
 }
 
-/// Changes the working directory to that of etcd's image if that has files or a volume, and Cairn's is empty.
-/// All commands then resolve relative paths as they did in etcd's image.
+/// Changes the working directory to that of etcd's image if that directory has files or is on a volume, and
+/// the working directory of Cairn's image is empty. All commands then resolve relative paths as they did in
+/// etcd's image.
 pub fn enter_working_dir() {
     let has_files = |dir: &str| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     let is_volume = |dir: &str| Mounts::read(&|path| std::fs::read(path)).is_on_volume(dir.as_ref());
@@ -60,17 +62,20 @@ pub fn enter_working_dir() {
 }
 
 /// The directory against which Cairn's image resolves relative paths. `docker run --workdir` can change it.
+/// A change to [`ETCD`], as by [`enter_working_dir`], is ignored.
 fn home() -> PathBuf {
     std::env::current_dir().ok().filter(|dir| dir != Path::new(ETCD)).unwrap_or_else(|| CAIRN.into())
 }
 
 /// Whether the process runs in Cairn's image, with the default working directory.
 pub(crate) fn has_default_home() -> bool {
+    // `MARKER` is an environment variable that Cairn's image sets.
     std::env::var_os(MARKER).is_some() && home() == Path::new(CAIRN)
 }
 
-/// Chooses the place for `dirs` by the table in the module's header. `with_bitnami` is true if Bitnami's
-/// image would ignore the data directory of `dirs`.
+/// Chooses the place for `dirs` by the table in the module's header. `with_bitnami` adds [`BITNAMI_DATA`] to
+/// the places. It is true if Bitnami's image would use that directory instead of the data directory of
+/// `dirs`.
 pub(crate) fn choose(
     dirs: &Directories,
     with_bitnami: bool,
@@ -80,7 +85,8 @@ pub(crate) fn choose(
     let below = |base: &Path| dirs.map(|path| base.join(path));
     let is_absolute = dirs.data.is_absolute();
     let own = below(&if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() });
-    // An absolute data directory that has a member, even one that is being replaced, needs no choice.
+    // `own` is the place in Cairn's image. If the data directory is absolute and has a member, even one that
+    // a repair or a conversion has moved aside, no choice is needed.
     if is_absolute && system.contents(&own).presence() >= Presence::BeingReplaced {
         return Ok(own);
     }

@@ -18,7 +18,7 @@ use std::rc::Rc;
 
 use libyaml_safer::{EventData, Parser, ScalarStyle, SequenceStyle};
 
-/// The maximum depth of a file. A configuration has four levels.
+/// The deepest nesting that is accepted. A valid configuration needs only four levels.
 const MAX_DEPTH: usize = 64;
 
 /// The prefix of YAML's standard tags, which `!!` abbreviates.
@@ -41,7 +41,7 @@ pub(super) struct Node {
 pub(super) enum Data {
     /// Nothing, `~` or `null`.
     Null,
-    /// Any scalar. The flag decides whether it is a number.
+    /// Any other scalar, as text. The type of the setting that reads it decides whether it is a number.
     Scalar(String),
     List(Vec<Rc<Node>>),
     Map(Vec<Entry>),
@@ -85,7 +85,8 @@ pub(super) struct Documents<'a> {
     /// The anchors of the current document.
     anchors: HashMap<String, Rc<Node>>,
     text: &'a str,
-    /// The offset of a line break that was added to the last line, unless that is blank.
+    /// The offset of the line break that `new` has added at the end of the input. `None` if the last line is
+    /// empty or has only spaces.
     added_break: Option<u64>,
 }
 
@@ -185,7 +186,8 @@ impl<'a> Documents<'a> {
         loop {
             match self.event()? {
                 (_, EventData::SequenceEnd) => return Ok(items),
-                // For etcd, `!RC4,` in `[a, !RC4, b]` is the tag of `b`, which has no effect.
+                // etcd reads `!RC4,` in `[a, !RC4, b]` as a tag of `b`, and ignores that tag. So such an item
+                // is skipped.
                 (_, EventData::Scalar { value, style: ScalarStyle::Plain, .. })
                     if style == SequenceStyle::Flow && value.starts_with(HIDDEN_TAG) => {}
                 (line, event) => items.push(self.node(line, event, depth + 1)?),
@@ -255,7 +257,8 @@ fn scalar(line: u64, value: String, tag: Option<&str>, is_plain: bool) -> Result
     }
 }
 
-/// Inserts the keys of a merge key. It names one mapping, or several, of which the first takes precedence.
+/// Inserts the keys of a merge key. Its value `from` is one mapping, or a list of mappings in which earlier
+/// ones take precedence.
 fn merge(entries: &mut Vec<Entry>, from: &Rc<Node>) -> Result<(), Fault> {
     let wrong = |line| (line, "the merge key << requires a mapping or a list of mappings".to_owned());
     let sources = match &from.data {
@@ -273,7 +276,7 @@ fn merge(entries: &mut Vec<Entry>, from: &Rc<Node>) -> Result<(), Fault> {
 }
 
 /// Adds a key, or replaces the one with the same name. If the value changes, the old line is remembered for a
-/// warning, unless the old key was merged.
+/// warning, unless the old entry came from a merge key.
 fn insert(entries: &mut Vec<Entry>, mut entry: Entry) {
     match entries.iter_mut().find(|other| other.key == entry.key) {
         Some(other) => {

@@ -18,7 +18,8 @@ use crate::flags::{Flag, Kind, Value, number};
 /// What is wrong, and which form is expected.
 pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
     let value = match flag.kind {
-        // etcd starts with any value of this key.
+        // The only such flag is `v2-deprecation`. etcd accepts any value for it in a file, so an invalid
+        // value is ignored here too.
         Kind::Choices(_) => word(node).and_then(|word| flag.kind.parse(word).ok()),
         Kind::Bool => Some(Value::Bool(switch(node).ok_or_else(|| wrong(flag, node))?)),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
@@ -66,7 +67,8 @@ pub enum ValueError {
 /// # Errors
 /// The value is invalid in all forms.
 pub fn spelled(flag: &Flag, text: &str) -> Result<String, ValueError> {
-    // `Flag::parse` would let sizes such as `8GiB` pass unchanged, and releases before 0.7.0 refuse those.
+    // This calls `Kind::parse`, because `Flag::parse` also accepts sizes such as `8GiB`, which would then be
+    // returned unchanged. A size must become a number, since releases before 0.7.0 refuse sizes.
     let Err(why) = flag.kind.parse(text) else { return Ok(text.to_owned()) };
     let word = text.trim();
     let (spelled, expected) = match flag.kind {
@@ -122,7 +124,8 @@ fn integer(word: &str) -> Option<i128> {
     }
     let is_decimal = plain.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
     let number: f64 = plain.parse().ok().filter(|_| is_decimal)?;
-    // Rust prints floats without an exponent, and whole ones without a point.
+    // Rust prints floats without an exponent, and whole ones without a point. So the printed text parses as
+    // an integer exactly if the number is whole.
     if number.abs() < 1e21 { number.to_string().parse().ok() } else { None }
 }
 
@@ -185,7 +188,8 @@ fn text(flag: &Flag, node: &Node) -> Option<String> {
         Data::Map(entries) if is_pairs => {
             let mut pairs = Vec::new();
             for entry in entries {
-                // The names of gates and members are case-sensitive.
+                // The names of gates and members are case-sensitive, so this uses `entry.name`, the key as
+                // written, and not the lower-case `entry.key`.
                 for value in words(&entry.value)? {
                     pairs.push(format!("{}={value}", entry.name));
                 }

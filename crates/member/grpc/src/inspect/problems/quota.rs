@@ -22,7 +22,8 @@ pub(super) fn reached(member: &Member, who: &str) -> Problem {
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
     // `ROOM` is the percentage of the quota below which a member clears its alarm.
     let has_room = member.quota() == 0 || percent(member.backend().size_in_use(), member.quota()) < ROOM;
-    // `cairn dev` simulates a full database, so no specific step applies.
+    // `counts_as_full` is true while `cairn dev` simulates a full database. The default next step is then
+    // kept.
     if member.counts_as_full() {
         problem
     } else if has_room {
@@ -43,6 +44,7 @@ fn resumption(member: &Member) -> String {
         |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
     let peers: Vec<u64> =
         alarms.get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).filter(is_peer).collect();
+    // An alarm for member ID 0 was raised by a client, and no member clears it.
     if alarms.get(AlarmType::Nospace.into()).any(|alarm| alarm.member_id == 0) {
         "The database has free space, but a client has raised the alarm. It stays until `cairn alarm disarm`."
             .to_owned()
@@ -79,7 +81,9 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     // about to run.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
     let sizes = store.sizes(&KeyRange::all());
-    // Removed rows leave the index at once, but the size in use falls only with the next flush.
+    // Removed rows leave the index at once, but the size in use falls only with the next flush. `rows` is the
+    // most bytes that the rows in the index can occupy. If that is below half of the size in use, and changes
+    // are buffered, the flush is still to come.
     let rows = sizes.version_bytes + sizes.versions * ROW_OVERHEAD;
     let awaits_flush = member.backend().buffered_bytes() > 0 && rows < member.backend().size_in_use() / 2;
     // `is_due` is true while the last compaction still has rows to remove.
@@ -88,8 +92,8 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
             .instead("A compaction is freeing space. Check again in a moment.")
             .run("cairn status");
     }
-    // The share of current versions in the bytes estimates the size after a compaction, since old and current
-    // versions have about the same overhead.
+    // A compaction keeps only the current versions (`sizes.bytes`) of all versions (`sizes.version_bytes`).
+    // The usage falls by about the same ratio, since old and current versions have about the same overhead.
     let used = percent(member.backend().size_in_use(), member.quota());
     let compaction_suffices = used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes);
     if compacted < revision && compaction_suffices {

@@ -19,7 +19,8 @@ pub fn ends_with_separator(prefix: &[u8]) -> bool {
     prefix.last().is_some_and(|last| SEPARATORS.contains(last))
 }
 
-/// A tenant with a user, and one inside its prefix by accident, as with `/cp1` and `/cp10`.
+/// Two tenants, of which the outer one has a user, and has a prefix that covers the inner one's by accident,
+/// as `/cp1` covers `/cp10`.
 ///
 /// Nesting counts as intended, and is no overlap, if the outer prefix ends with a slash or a colon, or if the
 /// inner prefix continues it with a slash. Other punctuation does not count, since it also occurs within
@@ -38,13 +39,13 @@ impl Overlap<'_> {
         format!("cairn tenant set {} {}", self.outer.name, self.flag())
     }
 
-    /// The `--prefix` flag that removes the overlap: the outer prefix with a separator appended. That is the
-    /// last separator in the outer prefix, or else the first in the rest of the inner prefix, or else a
-    /// slash.
+    /// The `--prefix` flag that removes the overlap: the outer prefix with a separator appended. The appended
+    /// byte is the last separator in the outer prefix, or else the first in the rest of the inner prefix, or
+    /// else a slash.
     fn flag(&self) -> String {
-        let (name, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
-        let separator = name.iter().rev().chain(rest).find(|byte| SEPARATORS.contains(byte));
-        format!("--prefix {}", word(&[name, &[*separator.unwrap_or(&SEPARATORS[0])]].concat()))
+        let (outer_prefix, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
+        let separator = outer_prefix.iter().rev().chain(rest).find(|byte| SEPARATORS.contains(byte));
+        format!("--prefix {}", word(&[outer_prefix, &[*separator.unwrap_or(&SEPARATORS[0])]].concat()))
     }
 }
 
@@ -87,8 +88,8 @@ impl Tenants {
     /// All overlaps, in the order of the exposed prefixes.
     pub fn overlaps(&self) -> impl Iterator<Item = Overlap<'_>> {
         let nested = self.iter().flat_map(move |inner| {
-            // `containing` yields the positions of all tenants whose prefix covers this one, including
-            // itself.
+            // `containing` yields the positions of all tenants whose prefix covers that of `inner`, including
+            // `inner` itself.
             self.containing(&inner.prefix).map(move |at| Overlap { outer: &self[at], inner })
         });
         nested.filter(|Overlap { outer, inner }| {

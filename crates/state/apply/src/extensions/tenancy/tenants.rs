@@ -7,9 +7,9 @@ use api::cairnpb::ChangeTenantRequest;
 use api::tenants::COMPACTION_COUNTER;
 use bytes::Bytes;
 
-/// The maximum length of a tenant's name. The name is part of the key in which the tenant's kube-apiserver
-/// counts its compactions, and that key must be short enough for [`crate::quota::is_counter_update`] to
-/// exempt it from the quota.
+/// The maximum length of a tenant's name. The name is part of the key whose version the tenant's
+/// kube-apiserver uses to count its compactions, and that key must be short enough for
+/// [`crate::quota::is_counter_update`] to exempt it from the quota.
 const MAX_NAME: usize = crate::quota::MAX_COUNTER - COMPACTION_COUNTER.len() - 1;
 
 /// The longest prefix and user name, in bytes.
@@ -58,8 +58,8 @@ impl Tenant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenants {
     list: Vec<Tenant>,
-    /// The prefix of each tenant in `list`, which every put searches. It is stored apart and compactly, so
-    /// that it stays in the processor's cache.
+    /// The prefix of each tenant in `list`. Every put searches the prefixes, so their bytes are copied into
+    /// the one buffer `prefix_bytes`, which stays in the processor's cache.
     prefixes: Vec<Prefix>,
     prefix_bytes: Vec<u8>,
     /// The position in `list` of each user's tenant.
@@ -70,7 +70,8 @@ pub struct Tenants {
 struct Prefix {
     /// The position of the prefix in [`Tenants::prefix_bytes`].
     bytes: Range<u32>,
-    /// The position of the innermost tenant whose prefix contains this one.
+    /// Tenants can be nested. This is the position of the *parent*: the other tenant with the longest prefix
+    /// that this prefix starts with.
     parent: Option<u32>,
 }
 
@@ -142,7 +143,7 @@ impl Tenants {
         tenants
     }
 
-    /// The positions of the tenants whose prefix a key has, the innermost first.
+    /// The positions of the tenants whose prefix `key` starts with, the longest prefix first.
     pub fn containing(&self, key: &[u8]) -> impl Iterator<Item = usize> {
         let bytes =
             |Prefix { bytes, .. }: &Prefix| &self.prefix_bytes[bytes.start as usize..bytes.end as usize];

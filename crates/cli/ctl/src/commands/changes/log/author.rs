@@ -30,7 +30,7 @@ impl AuthorFilter {
             return true;
         }
         let Some(Author { user, address, .. }) = &entry.author else {
-            // The expiry of a lease has no author, so none is missing.
+            // The expiry of a lease never has an author, so such an entry is not counted as unknown.
             self.unknown += usize::from(!entry.lease_expired);
             return false;
         };

@@ -2,10 +2,11 @@
 //!
 //! A *replay* restores a full backup, and applies the increments after it; these files are its *route*. A
 //! replay yields the oldest revision first, but the list begins with the newest. So the entries of a replay
-//! are kept in an unnamed temporary file, and printed when the replay has finished. An entry is at first
-//! *pending*: it has only its revision, time and author, because listing its keys needs reads of the store.
-//! Those reads are postponed until a page is full, a compaction is replayed, or the replay ends. With
-//! `--limit`, newer entries have by then displaced most pending ones, which saves their reads.
+//! (one per listed revision) are kept in an unnamed temporary file, in *pages* of at most `PAGE` entries, and
+//! printed when the replay has finished. An entry is at first *pending*: it has only its revision, time and
+//! author, because listing its keys needs reads of the store. Those reads are postponed until a page is full,
+//! a compaction is replayed, or the replay ends. With `--limit`, only the newest pending entries are kept
+//! until then, so the keys of most entries are never read.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -44,6 +45,7 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
     if call.flags.text("author").parse::<IpAddr>().is_ok() {
         return Err(Failure::args("--author: backups have no addresses of clients; give the name of a user"));
     }
+    // The ID in `--cluster`, if that flag is given.
     let named = wanted_cluster(&call)?;
     // The flags are read before the environment is merged into them, so that printed commands repeat only
     // what was typed.
@@ -56,6 +58,7 @@ async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Fa
     };
     let since = parse("since").transpose()?;
     let until = parse("until").transpose()?;
+    // The timeline and the point in time for which the backups are chosen.
     let wanted =
         Wanted { timeline: location.timeline, until: until.map_or(Until::Newest, |(_, point)| point.into()) };
     let choice =
@@ -116,8 +119,9 @@ fn check_since(history: &History, since: Option<(RevisionFlag<'_>, PointInTime)>
     Err(revision_flag.unknown(time, &why))
 }
 
-/// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to
-/// the next known one.
+/// The revision that `--since` or `--until` names. If the backups do not have the revision at a given time,
+/// the nearest known revision that widens the listing is used: an earlier one for `--since`, and a later one
+/// for `--until`.
 async fn revision(
     history: &History,
     (revision_flag, point): (RevisionFlag<'_>, PointInTime),
@@ -161,15 +165,16 @@ impl Listing<'_> {
         let has_since = self.call.flags.is_given("since");
         let first = self.history.first();
         let mut left = limit(self.call);
-        // `earlier` is the number of additional, older full backups that a replay spans. Without a limit, one
-        // replay over all of them is quicker than several.
+        // `earlier` is the number of full backups by which the next replay begins earlier than it must. It
+        // grows with each replay. Without `--limit` all entries are needed, and one replay from the oldest
+        // full backup is quicker than several replays.
         let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
-        // The reasons why the list is incomplete. It begins with the backup files that cannot be read.
+        // The reasons why the list is incomplete. The first reasons are the backup files that cannot be read.
         let mut missing = self.history.broken.clone();
         missing.iter().for_each(|why| eprintln!("Changes may be missing: {why}."));
         while until > after.max(first.revision) && left > 0 {
-            // The newest revision up to `until` whose changes the backups have. If that is before `until`,
-            // there is a gap.
+            // The newest revision up to `until` whose changes the backups have. If that revision is before
+            // `until`, there is a gap.
             let reached = self.history.last_change(until).unwrap_or(first.revision).max(after);
             if reached < until {
                 let gap = self.history.gap(reached, until);
@@ -216,8 +221,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Replays a route, and prints at most `left` entries of these revisions. Returns false if the revisions
-    /// must be read again.
+    /// Replays a route, and prints at most `left` entries of these revisions. Returns false, without printing
+    /// entries, if the replay must be repeated because of a damaged file or a wrong filter.
     async fn print(
         &mut self,
         route: &backup::Route,
@@ -258,15 +263,17 @@ impl Listing<'_> {
             scope.locate(call, &tenants(&state), &state.store).await?.inspect(|note| eprintln!("{note}"));
             self.printer.assume_roots(&scope, tenants(&state));
             self.request = Some(super::request(call, &scope));
-            // The replay has filtered with another request, because the tenant or the API server is newer
-            // than the full backup.
+            // The replay has filtered with a request that was resolved in the state of the full backup. That
+            // request differs if the tenant or the API server's root was created later, and the replay is
+            // then repeated.
             if self.request != search.request {
                 return Ok(false);
             }
         }
         check_encrypted(&self.history, route);
         search.author.warn();
-        // Complete the entries that are still pending.
+        // No compaction follows here: `before_compaction` reads the keys of the pending entries, and stores
+        // them as a page.
         search.before_compaction(&state.store)?;
         while let Some(entries) = search.pages.pop()? {
             self.printer.find_roots(&state.store, &entries).await?;
@@ -330,6 +337,7 @@ impl Observer for Search<'_> {
                 self.pending.pop_front();
             }
         }
+        // A full page is completed and stored in the same way as before a compaction.
         if self.pending.len() == PAGE { self.before_compaction(store) } else { Ok(()) }
     }
 

@@ -15,8 +15,8 @@ use crate::reading::roots::{self, Versions};
 use crate::reading::scope::Scope;
 
 pub(super) struct Printer {
-    /// The flags that lead a printed command to the cluster, and to the backups if the entries are from
-    /// those.
+    /// The flags that each printed undo command gets. They name the cluster, and also the backups if the
+    /// entries were read from backups.
     flags: String,
     is_json: bool,
     with_keys: bool,
@@ -75,7 +75,8 @@ impl Printer {
         text += &format!("{clock} revision {}, {}\n", entry.revision, sentence(entry));
         if self.with_keys && key_count(entry) > 1 {
             for one in &entry.keys {
-                // A deleted key has version 0, and a created key version 1.
+                // A deleted key (`-`) has version 0, a created key (`+`) version 1, and a changed key (`~`) a
+                // higher one.
                 let sign = ['-', '+', '~'][one.version.clamp(0, 2) as usize];
                 text += &format!("    {sign} {}\n", human::key(&one.key));
             }
@@ -95,8 +96,9 @@ impl Printer {
     /// first.
     fn undo(&self, entry: &LogEntry) -> Option<String> {
         let mut command = Command::of_entry(entry, |root| self.roots.iter().any(|known| known == root))?;
-        // In two cases the command never has `--yes`: the plan for a container covers more than this entry
-        // shows, and keys that come back without their lease never expire.
+        // In two cases the operator must decide, so the command never has `--yes`. If the entry deletes a
+        // container, the undo restores more keys than the entry shows. If it deletes the keys of a lease,
+        // they come back without that lease and never expire.
         let needs_decision = matches!(command.keys, Keys::Container(_)) || entry.lease != 0;
         // A confirmed command has `--yes`.
         command.is_confirmed = !needs_decision && !tty::stdout().is_terminal();

@@ -1,5 +1,5 @@
 //! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running
-//! cluster.
+//! cluster. The *wanted* state is the one that the undo restores.
 
 use ::backup::{Caveat, Choice, Error, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
@@ -74,8 +74,9 @@ impl Backup {
             Some(revision_flag) => Some((revision_flag, revision_flag.parse(cluster).await?)),
             None => None,
         };
-        // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes
-        // between these revisions.
+        // For a selected container, `--to` is moved below to before the container's deletion. That is not
+        // done if `--plan` is given too, because the value of `--plan` is a checksum of the changes between
+        // exactly `--to` and `--seen`.
         let container = scope.container().filter(|_| revision_flag.is_none() || !call.flags.is_given("plan"));
         let is_active = match &container {
             Some(container) if revision_flag.is_none() => is_active(cluster, container).await?,
@@ -96,7 +97,8 @@ impl Backup {
             let timeline = found.as_ref().map(|found| found.timeline).or(wanted.timeline);
             let mut backups = ::backup::History::open(&choice.archive, Wanted { timeline, ..wanted }).await?;
             let to = found.map(|found| found.moment.revision);
-            // The replay keeps the complete state only at these revisions.
+            // Here, `anchors` are the only revisions at which the replay of the backups keeps the complete
+            // state.
             collected.anchors.extend(to.into_iter().chain(seen));
             let goal = match to {
                 Some(to) => Goal::State { to, to_the_end: seen.is_some() },
@@ -138,12 +140,12 @@ impl Backup {
             (Some(container), to) => before_deletion(history, &container, to, given_seen).await?,
             (None, to) => to.unwrap_or(past.last),
         };
-        // If the checksum differs from `--plan`, `--seen` is a revision of another history, and the backups'
-        // revision of that number is not used.
+        // If the checksum of the backups' changes between `to` and `seen` differs from `--plan`, then
+        // `--seen` is a revision of another history. The backups' revision with that number is then not used.
         let seen =
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
         let timeline = backups.timeline.id;
-        let is_named = location.timeline.is_some();
+        let is_timeline_given = location.timeline.is_some();
         // Printed commands name the backups' cluster if it is not the running one, and always the timeline.
         let named = location.cluster.or((id != own).then_some(id));
         let flags = location.with(named, Some(timeline)).flags();
@@ -159,7 +161,7 @@ impl Backup {
                     "{what}. So it has no such change to undo; check --endpoints"
                 )));
             }
-            if !is_named {
+            if !is_timeline_given {
                 return Err(nothing_done(format!(
                     "{what}. To use the cluster's own history, leave out --backup-url and --from-backup. To use the \
                      backups anyway, add --timeline {timeline}"
@@ -207,7 +209,8 @@ impl Backup {
     /// Whether `live`, a key's version in the cluster at the wanted revision or later, is impossible if the
     /// cluster once had the backups' state.
     fn contradicts(&self, live: &KeyValue) -> bool {
-        // Whether `live` is the stored version, or a later update of the same incarnation of the key.
+        // Whether `live` is the backups' version `stored`, or a later update of it without a deletion in
+        // between.
         let is_origin = |stored: &KeyValue| {
             let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
             stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.to)
@@ -250,11 +253,13 @@ async fn is_active(cluster: &Cluster, container: &Container) -> Result<bool, Fai
     let request = RangeRequest { key: container.key().into(), ..RangeRequest::default() };
     let Some(pair) = cluster.send(request).await.map_err(failure)?.kvs.pop() else { return Ok(false) };
     let deletion = deletion_start::of_container(History::Cluster(cluster), container, cluster.revision).await;
-    // An encrypted container hides its mark, so its history is checked too.
+    // An encrypted container hides its mark, so its history is checked too. A history that cannot be read
+    // shows no deletion.
     Ok(!deletion_start::is_terminating(&pair.value) && matches!(deletion, Ok(Deletion::None) | Err(_)))
 }
 
-/// Whether the differences between two revisions of the backups match `--plan`, if that is given.
+/// Whether the checksum of the differences between two revisions of the backups matches `--plan`. True
+/// without that flag.
 fn has_given_sum(call: &Call, past: &PastVersions, seen: i64, to: i64) -> bool {
     let mut sum = PlanSum::default();
     past.differences(seen, to).for_each(|difference| fingerprint::add_difference(&mut sum, &difference));
@@ -308,8 +313,9 @@ async fn choose(
                 "The keys are read from timeline {timeline}, an earlier history of this cluster, not from its \
                  current history."
             ),
-            // These warnings do not apply to an undo: its search may begin with another full backup, and all
-            // states with the same revision have the same keys.
+            // Neither warning applies to an undo. `Unencrypted` is about one full backup, but the undo's
+            // search may begin with another. `Hidden` warns that a gap may hide a later state of the same
+            // revision, but all states of one revision have the same keys.
             Caveat::Unencrypted(_) | Caveat::Hidden(..) => {}
             caveat => eprintln!("{caveat}"),
         }

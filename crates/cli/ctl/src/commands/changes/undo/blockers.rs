@@ -4,9 +4,9 @@
 //! | module | the object |
 //! |---|---|
 //! | `encryption` | is encrypted with a key that the API server may no longer have |
-//! | `addresses` | is a Service whose IP or node port another one has |
+//! | `addresses` | is a Service whose IP or node port another Service uses |
 //! | `orphans` | lacks its Namespace, its definition or its owner |
-//! | `partial_deletions` | is from the middle of a deletion, or comes back without its objects |
+//! | `partial_deletions` | is restored to a version from the middle of a deletion, or comes back without the objects that belong to it |
 
 mod addresses;
 mod encryption;
@@ -71,6 +71,7 @@ impl Blockers {
 /// An object that the plan writes.
 struct Object<'a> {
     step: &'a Step,
+    /// The version that the undo restores.
     wanted: &'a KeyValue,
     path: Path<'a>,
 }
@@ -114,9 +115,9 @@ impl Undo<'_> {
         ))
     }
 
-    /// Whether an object with the revision `existing` can have been written after the revision `wanted` of
-    /// the restored state. With the backups of another cluster, revisions are not comparable, so this is
-    /// always assumed.
+    /// Whether an existing object, last written at revision `existing`, may be newer than a restored version
+    /// from revision `wanted`. Always true if the undo reads the backups of another cluster, whose revisions
+    /// are not comparable with this cluster's.
     fn may_be_later(&self, existing: i64, wanted: i64) -> bool {
         existing > wanted || self.call.flags.is_given("backup-cluster")
     }
@@ -124,6 +125,7 @@ impl Undo<'_> {
     /// The command that undoes the deletion of a container.
     fn command_for(&self, container: &Container) -> String {
         let command = Command::new(Keys::Container(container.clone()), Extent::LastDeletion);
+        // `self.source` has the flags that select the backups.
         Command { flags: self.source.clone(), ..command }.text(&self.cluster.flags)
     }
 }

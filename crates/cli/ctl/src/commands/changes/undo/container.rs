@@ -19,8 +19,10 @@ pub(super) fn title(container: &Container) -> String {
     format!("{noun} {}", human::one_line(&container.name))
 }
 
-/// Returns the revision to restore: `to`, or the revision before the deletion began if the container was
-/// being deleted at `to`. Without `to`, the container must be deleted or terminating now.
+/// Returns the revision to restore. That is normally `to`. But if the container was terminating at `to` (it
+/// had the mark, and still existed), the result is the revision just before the deletion began. Without `to`,
+/// the container must be deleted or terminating now, and the result is also the revision just before the
+/// deletion began.
 pub(super) async fn before_deletion(
     history: History<'_>,
     container: &Container,
@@ -29,6 +31,8 @@ pub(super) async fn before_deletion(
 ) -> Result<i64, Failure> {
     let name = title(container);
     let at = to.unwrap_or(history.revision());
+    // `newest` returns the key's last version before the given revision, so this is the container's state at
+    // `at`.
     let exists = history.newest(&container.key(), at + 1).await?.is_some_and(|one| !one.deleted);
     let why = match (deletion_start::of_container(history, container, at).await?, to) {
         (Deletion::Began(_) | Deletion::Unclear(_), Some(to)) if !exists => {
@@ -54,15 +58,16 @@ pub(super) async fn before_deletion(
     Err(Failure::new(ERROR, format!("nothing was done: {why}")))
 }
 
-/// The revision that last deleted a container which is active now. Fails if there is none, or if a later
-/// deletion was stopped.
+/// For a container that is *active* now (it exists and has no mark), returns the revision at which it was
+/// last deleted. Fails if it was never deleted, or if its newest deletion was *stopped*: the container got
+/// the mark, and an undo made it active again.
 pub(super) async fn last_deletion(history: History<'_>, container: &Container) -> Result<i64, Failure> {
     let name = title(container);
     // The last trace is the container's newest version that is a deletion or has the mark.
     let why = match deletion_start::last_trace(history, container).await? {
         Some(last) if last.deleted => return Ok(last.revision),
-        // Kubernetes may have gone on deleting after an undo made the container active, so that deletion has
-        // no known end.
+        // The newest deletion was stopped. Kubernetes may have gone on deleting objects after the undo, so no
+        // revision is known at which this deletion ended.
         Some(last) => match deletion_start::of_container(history, container, last.revision).await? {
             Deletion::Began(mark) => format!(
                 "{name} is not deleted now, and its last deletion was stopped. To put back the objects that \

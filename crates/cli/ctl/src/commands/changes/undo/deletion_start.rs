@@ -5,7 +5,8 @@
 //! other keys then rules out the writes that cannot be the mark:
 //!
 //! - No object is created in the container after the mark.
-//! - A Namespace's default ServiceAccount is deleted for the last time soon after the mark.
+//! - Soon after the mark, Kubernetes deletes a Namespace's default ServiceAccount (the *account*), and does
+//!   not create it again.
 //! - The container's controller writes its status after the mark, so the last of several writes is not the
 //!   mark.
 //!
@@ -84,8 +85,8 @@ pub(super) async fn of_container(
     let mut incarnations = versions.split_inclusive(|version| version.deleted);
     let incarnation = incarnations.rfind(|incarnation| incarnation[0].revision <= at).unwrap_or_default();
     let mut marks = possible_marks(history, container, incarnation, page.compact_revision).await?;
-    // The operator chooses among possible marks by giving the revision just before one, so the container
-    // counts as intact at such a revision.
+    // To choose among several possible marks, the operator passes the revision just before one of them. So if
+    // `at` is such a revision, the container counts as intact, even if another possible mark is older.
     let is_chosen = marks.iter().any(|mark| mark.revision == at + 1);
     if is_chosen || marks.first().is_none_or(|first| first.revision > at) {
         return Ok(Deletion::None);
@@ -107,7 +108,8 @@ pub(super) async fn last_of(history: History<'_>, container: &Container) -> Resu
     }
 }
 
-/// The newest version of a container that deletes it or is marked.
+/// The newest trace of a container's deletion: a version of its key that is a deletion, or that has a visible
+/// mark.
 pub(super) async fn last_trace(
     history: History<'_>,
     container: &Container,
@@ -118,7 +120,8 @@ pub(super) async fn last_trace(
 }
 
 /// Returns the versions that can be the mark of a container's deletion. `incarnation` has the container's
-/// versions from its creation to its deletion or the present.
+/// versions from its creation to its deletion, or to the present if it still exists. `compacted` is the
+/// revision of the last compaction.
 async fn possible_marks(
     history: History<'_>,
     container: &Container,
@@ -137,8 +140,8 @@ async fn possible_marks(
     // container.
     let account_deleted_at =
         account.filter(|one| one.deleted && one.revision > created).map(|one| one.revision);
-    // Only a deletion through Kubernetes has a mark. It removes the default ServiceAccount, and deletes one
-    // key per revision, unlike `etcdctl del --prefix`.
+    // Only a deletion through Kubernetes has a mark. Such a deletion removes the default ServiceAccount, and
+    // deletes one key per revision, unlike `etcdctl del --prefix`.
     let is_by_kubernetes = match end {
         Some(end) => !has_account && !history.is_bulk(end.revision).await?,
         None => account_deleted_at.is_some(),
@@ -152,8 +155,9 @@ async fn possible_marks(
     let mut last_creation = 0;
     for update in updates.into_iter().rev() {
         let is_compacted = update.revision <= compacted;
-        let is_old = marks.last().is_some_and(|next| is_compacted || !is_soon(update, next));
-        if update.revision < last_creation || account_deleted_at.is_some() && is_old {
+        // An update is too early if it is compacted, or if the next possible mark did not follow soon.
+        let is_too_early = marks.last().is_some_and(|next| is_compacted || !is_soon(update, next));
+        if update.revision < last_creation || account_deleted_at.is_some() && is_too_early {
             break;
         }
         marks.push(update.clone());
@@ -164,7 +168,8 @@ async fn possible_marks(
         }
     }
     marks.reverse();
-    // The last of several writes is the controller's status update.
+    // The last of several writes is the controller's status update. If the account was deleted, `is_update`
+    // has already excluded all writes after that deletion, and this rule is not applied.
     if account_deleted_at.is_none() && marks.len() > 1 {
         marks.pop();
     }
@@ -173,8 +178,9 @@ async fn possible_marks(
 }
 
 /// If `pair`, a version of an encrypted object, is likely to be marked, returns the revision that deleted the
-/// object. A mark is likely if this is the last version, and either the deletion followed soon or the
-/// resource is in [`MARKED`].
+/// object. A mark is likely if `pair` is the last version before a deletion, and either the deletion followed
+/// soon or the resource is in [`MARKED`]. An object's first version and the resources in [`UNMARKED`] never
+/// count as marked.
 pub(super) async fn likely_end(
     history: History<'_>,
     path: &Path<'_>,

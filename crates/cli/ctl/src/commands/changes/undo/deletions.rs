@@ -6,8 +6,8 @@
 //!
 //! Whenever other clients write, the histories of a request's keys are read before the request is sent. If
 //! another write came between that read and the request, the histories are read again, and a key that was put
-//! back over a deletion is deleted again. No history is read as long as the Log RPC shows no deletion between
-//! the first and the last key.
+//! back over a deletion is deleted again. No history is read as long as the Log RPC, which lists the changes
+//! in a key range, shows no deletion in the range of the keys to put back.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +42,9 @@ pub(super) struct Deletions<'a> {
 }
 
 impl Deletions<'_> {
-    /// Writes the steps, at most `batch` in the first request. The revisions that it creates are added to
-    /// `written`.
+    /// Writes the steps, at most `batch` in the first request. The revisions that the writes create are added
+    /// to `written`. `rules` has the flags and leases that decide each key's action, and `resume` is the
+    /// printed command that resumes an interrupted undo.
     pub(super) async fn write(
         &self,
         steps: &mut [Step],
@@ -81,15 +82,17 @@ impl Deletions<'_> {
     }
 }
 
-/// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
+/// Writes one request after the other, and leaves keys deleted that other clients delete meanwhile.
 struct Writer<'a> {
     deletions: &'a Deletions<'a>,
-    /// Up to this revision, the deletions of all remaining keys are known.
+    /// Up to this revision, the steps that are still to be written already account for all deletions by other
+    /// clients. It begins as the revision at which the command began.
     checked: i64,
     /// The range of the keys to put back. It becomes `None` once another client may have deleted a key in it.
     untouched: Option<(Bytes, Bytes)>,
     /// The revision of this writer's last write, if no request has followed it. The next write uses it as the
-    /// current revision, which saves a read: the result of a read would be just as old when it arrives.
+    /// current revision, which saves a read. A read would be no more up to date, since other clients can also
+    /// write while its response is under way.
     latest: Option<i64>,
     written: &'a mut Revisions,
 }
@@ -115,13 +118,15 @@ impl Writer<'_> {
         } else {
             self.latest = Some(revision);
         }
+        // If only this writer's own request has followed `checked`, no other client has deleted a key since.
         if self.checked == revision - 1 {
             self.checked = revision;
         }
         Ok(written)
     }
 
-    /// As [`Deletions::mark`], unless no key can have been deleted.
+    /// Cancels the steps of deleted keys and returns these keys, as [`Deletions::mark`] does. Reads no
+    /// history if no key can have been deleted between `checked` and `at`.
     async fn mark(&mut self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
         // One Log request can prove that no key in the range was deleted since `checked`, which saves reading
         // each key's history.

@@ -37,8 +37,8 @@ impl History<'_> {
         }
     }
 
-    /// The objects of a container that exist at one revision and not at a later one. Their values may be
-    /// missing.
+    /// The objects of a container that exist at `from_revision`, and no longer at `to_revision`. The caller
+    /// must not rely on their values, since only the keys are requested from a cluster.
     pub(super) async fn lost(
         self,
         container: &Container,
@@ -67,8 +67,8 @@ impl History<'_> {
         Ok(objects)
     }
 
-    /// Whether a revision deleted several keys, as `etcdctl del --prefix` does. An API server deletes one at
-    /// a time.
+    /// Whether a revision deleted several keys, as `etcdctl del --prefix` does. Such a deletion does not come
+    /// from a Kubernetes API server, which deletes one key at a time.
     pub(super) async fn is_bulk(self, revision: i64) -> Result<bool, Failure> {
         match self {
             History::Cluster(cluster) => {

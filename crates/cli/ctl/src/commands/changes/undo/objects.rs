@@ -24,8 +24,9 @@ const CONCURRENT: usize = 16;
 /// The longest chain of owners that is followed. The limit is needed because owners can form a cycle.
 const MAX_DEPTH: usize = 16;
 
-/// Whether a wanted key was deleted, even if it exists again, or may be marked for deletion. `before` is its
-/// later version.
+/// Whether a key was deleted after its *wanted* version, the one that the undo restores. That includes a key
+/// that was created again, and a key that may be marked for deletion. The difference describes the undo, so
+/// `before` is the later version, and `after` is the wanted one.
 pub(super) fn may_be_deleted(Difference { before, after }: &Difference) -> bool {
     let Some(wanted) = after else { return false };
     let Some(later) = before.as_ref().filter(|later| later.create_revision == wanted.create_revision) else {
@@ -34,9 +35,9 @@ pub(super) fn may_be_deleted(Difference { before, after }: &Difference) -> bool 
     is_terminating(&later.value) || is_encrypted(&later.value)
 }
 
-/// Cancels the steps for encrypted objects that have changed outside of a terminating container. Encryption
-/// makes a mark look like any other update, so only the deletion of its container is a reason to assume that
-/// an object is marked.
+/// Leaves the updates of encrypted objects in place, by canceling their steps, unless the object is in a
+/// terminating container. Encryption makes a mark look like any other update, so only the deletion of its
+/// container is a reason to assume that an object is marked.
 ///
 /// `marked` has the containers with a readable mark, and `suspected` the encrypted ones that may have one.
 /// `unreadable` has the keys whose later version is encrypted.
@@ -46,13 +47,16 @@ pub(super) fn keep_encrypted_updates(
     marked: &BTreeSet<Container>,
     suspected: &[Container],
 ) {
-    // A suspected Namespace counts as terminating only if its default ServiceAccount is gone, because a
-    // deletion removes that.
+    // A suspected Namespace counts as terminating only if its default ServiceAccount (`default_account`) is
+    // gone, because the deletion of a Namespace removes that account. `is_lost` tests whether the plan has to
+    // put a key back.
     let is_lost = |key: Vec<u8>| steps.iter().any(|step| step.action == Action::PutBack && step.key == key);
     // A definition has no ServiceAccount, so a suspected one always counts.
     let confirmed = suspected.iter().filter(|one| one.default_account().is_none_or(is_lost));
     let terminating = Vec::from_iter(marked.iter().chain(confirmed));
     for step in steps.iter_mut().filter(|step| step.action == Action::Change) {
+        // Whether a deletion explains the change: the key is in a terminating container, or is a suspected
+        // container itself.
         let is_explained = terminating.iter().any(|one| one.holds(&step.key))
             || suspected.iter().any(|one| step.key == one.key());
         if unreadable.contains(&step.key) && !is_explained {
@@ -86,6 +90,7 @@ pub(super) async fn skip_terminating_versions(
             Some(version) => {
                 (wanted.value, step.earlier) = (version.value, Some(version.revision));
             }
+            // `named` has the keys of `--overwrite`.
             _ if rules.named.contains(&step.key) => {}
             _ => step.action = Action::Terminating,
         }
@@ -99,10 +104,11 @@ pub(super) async fn skip_terminating_versions(
 ///
 /// 1. A Namespace or definition that still exists, because its controller deletes the contents as long as it
 ///    is terminating.
-/// 2. Owners before their dependents, which the garbage collector would delete.
+/// 2. Readable objects, in one stage for each level of ownership. Owners come first, because the garbage
+///    collector deletes a dependent whose owner is missing.
 /// 3. Encrypted objects, in the order of their creation. Their owners are unknown, but usually older.
-/// 4. A Namespace or definition that is put back. Until then, controllers cannot create replacements for what
-///    is still missing in it.
+/// 4. A Namespace or definition that is put back. It comes last, so that controllers cannot create
+///    replacements for objects in it that are not restored yet.
 pub(super) fn order(steps: &mut [Step], scope: &Scope) {
     let metadata = |step: &Step| {
         let wanted = step.wanted.as_ref().filter(|_| step.action.writes());

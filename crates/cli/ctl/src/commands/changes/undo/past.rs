@@ -4,8 +4,8 @@
 //! A day of backups has far more versions than an undo needs. An undo compares the states of a few revisions,
 //! called *anchors* in this file: `--to`, `--seen`, and the revision before each write to the selected
 //! container, since one of those writes begins its deletion. So a version is dropped once it is replaced,
-//! unless it was current at an anchor. Deletions are kept, and so is the fact that an update followed an
-//! anchor. Only a few keys, called *whole*, keep all their versions.
+//! unless it was current at an anchor. Deletions are kept, and so is the last update between an anchor and a
+//! deletion, without its value. Only a few keys, called *whole*, keep all their versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +38,9 @@ impl CollectedKeys {
         let container = scope.container();
         let mut whole = BTreeSet::from_iter(scope.is_exact.then(|| key.clone()));
         if let Some(container) = &container {
+            // A deletion of a Namespace removes its default ServiceAccount, so that key shows when the
+            // deletion began. The ServiceAccount of the Namespace `default` shows whether the cluster has
+            // such keys at all.
             let accounts = [container, &Container::namespace(&container.root, "default")]
                 .map(Container::default_account);
             whole.extend(accounts.into_iter().flatten().chain([container.key()]).map(Bytes::from));
@@ -58,8 +61,8 @@ impl CollectedKeys {
 
     /// Whether the versions of a key are collected. With `--namespace` or `--crd`, that includes all objects
     /// of the container, which show when its deletion began, and all Namespaces, which show whether the
-    /// cluster had this history. Otherwise it includes the objects of each container whose own key is
-    /// selected, because the container must not come back without them.
+    /// backups and the cluster have the same history. Otherwise it includes the objects of each container
+    /// whose own key is selected, because the container must not come back without them.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         let Some(container) = &self.container else {
             let is_in_selected = |path| Container::around(&path).iter().any(|one| self.selects(&one.key()));
@@ -184,7 +187,8 @@ impl PastVersions {
             .map(|(before, after)| Difference { before: before.cloned(), after: after.cloned() })
     }
 
-    /// A version of each key that exists at one revision and not at a later one.
+    /// Returns the keys that exist at revision `from` and not at the later revision `to`, each as one of its
+    /// versions.
     pub(super) fn lost(&self, from: i64, to: i64) -> impl Iterator<Item = &KeyValue> {
         let gone = self.keys.values().filter(move |versions| alive(versions, to).is_none());
         gone.filter_map(move |versions| alive(versions, from))
@@ -232,6 +236,8 @@ impl PastVersions {
     }
 }
 
+/// The version of a key that is current at `revision`, among those that are kept. `None` if the key does not
+/// exist then.
 fn visible(versions: &[Stored], revision: i64) -> Option<&KeyValue> {
     let newest = versions.iter().rfind(|one| one.pair.mod_revision <= revision)?;
     (!newest.is_deletion()).then_some(&newest.pair)

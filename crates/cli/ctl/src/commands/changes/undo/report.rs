@@ -22,7 +22,8 @@ fn verb(action: Action) -> &'static str {
     }
 }
 
-/// Why a key is not written, or what to know before it is.
+/// The remark on a step's line: the reason why its key is left alone, or a warning about a key that is
+/// written.
 fn reason(step: &Step, blockers: &Blockers) -> Option<String> {
     // A blocker is a reason why Kubernetes could not use the object that the step writes.
     if let Some(reason) = blockers.reason(&step.key).filter(|_| step.action.writes()) {
@@ -31,8 +32,8 @@ fn reason(step: &Step, blockers: &Blockers) -> Option<String> {
     Some(match step.action {
         Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
         Action::PutBack | Action::Change => {
-            // `earlier` is set only if the step writes a version from before the object's mark. Otherwise
-            // there is nothing to note.
+            // `earlier` is set only if the step writes a version from before the object's mark. Otherwise the
+            // step has no remark.
             format!("as at revision {}, before its deletion began", step.earlier?)
         }
         Action::Delete | Action::AlreadyDone => return None,
@@ -44,7 +45,7 @@ fn reason(step: &Step, blockers: &Blockers) -> Option<String> {
         Action::Expired => {
             format!(
                 "its lease {:016x} is gone; may be a lock",
-                step.wanted.as_ref().map_or(0, |was| was.lease)
+                step.wanted.as_ref().map_or(0, |to_restore| to_restore.lease)
             )
         }
         Action::WrittenLater => "written later".to_owned(),
@@ -84,8 +85,8 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
              written yet.\n"
         ),
     };
-    if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
-        let keys = human::count(lasting, "key", "keys");
+    if let unleased @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
+        let keys = human::count(unleased, "key", "keys");
         text += &format!(
             "{keys} that had a lease will never expire. Any lock among them stays locked until you delete \
              its key.\n"

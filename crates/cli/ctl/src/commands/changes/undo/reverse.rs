@@ -28,11 +28,12 @@ impl Undo<'_> {
         Ok(keys)
     }
 
-    /// Returns the text with the command that undoes the revisions in `written`, or an empty text if there
-    /// are none. Revisions in between that changed nothing under the prefix are added to `written`, which
-    /// keeps the command short.
+    /// Returns the text with the command that reverts `self.written`, the revisions that this undo has
+    /// written. The text is empty if there are none. A gap between those revisions is added to `self.written`
+    /// if it changed nothing under the prefix, which shortens the command's `--only` list.
     pub(super) async fn reverse(&mut self) -> Result<String, Failure> {
         let Some(span) = self.written.span() else { return Ok(String::new()) };
+        // `to` and `seen` are the reverse command's `--to` and `--seen`. `self.seen` is that of this undo.
         let to = span.start() - 1;
         let seen = *span.end();
         // The keys that other clients changed between the undo's own writes.
@@ -44,8 +45,10 @@ impl Undo<'_> {
             }
         }
         let done = self.steps.iter().filter(|step| step.action == Action::AlreadyDone);
-        // The keys that were already undone before this run, and that the reverse command does not cover.
+        // The keys that were already undone before this run. The visit below removes those that the reverse
+        // command covers.
         let mut left: BTreeSet<&Bytes> = done.map(|step| &step.key).collect();
+        // The checksum of the reverse command's plan, which becomes a part of that command.
         let mut sum = PlanSum::default();
         let mut has_leases = false;
         self.visit(self.request(seen, to), |part| {
@@ -63,8 +66,8 @@ impl Undo<'_> {
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
         let line = self.line(to, seen, sum, flags, !tty::stdout().is_terminal());
-        // A command for all changes since `seen` is offered only if some keys were already undone, and `seen`
-        // is not compacted.
+        // A wider command, for all changes since `self.seen`, is offered only if `left` still has keys, and
+        // the cluster has not compacted `self.seen`.
         let wider = if left.is_empty() || self.compacted().is_some() {
             String::new()
         } else {
@@ -73,8 +76,9 @@ impl Undo<'_> {
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }
 
-    /// Returns the text with a wider command, which also covers the `keys` that were already undone. A killed
-    /// run or another client may have written them, so the operator must decide.
+    /// Returns the text with a wider command, which reverts all changes from `self.seen` to `seen`, and so
+    /// also covers the keys that were already undone. `keys` is their number. Either a killed run of this
+    /// undo or another client has written those keys, so the operator must choose between the two commands.
     async fn reverse_all(&self, keys: usize, seen: i64) -> Result<String, Failure> {
         let mut sum = PlanSum::default();
         self.visit(self.request(seen, self.seen), |part| {

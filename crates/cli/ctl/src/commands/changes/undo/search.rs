@@ -1,6 +1,7 @@
 //! Decides which part of the backups `undo` replays. The search begins with the last full backup before the
-//! wanted state, or with the newest one. It goes further back until it has the start of each deletion that
-//! the undo reverses. A *route* is a full backup with the increments that are replayed on top of it.
+//! state to restore, or with the newest full backup if it looks for a deletion. It goes further back until it
+//! has the start of each deletion that the undo reverses. A *route* is a full backup with the increments that
+//! are replayed on top of it.
 
 use backup::{Error, Route};
 use kubernetes::{Container, is_encrypted};
@@ -21,7 +22,8 @@ const LOG_ADVICE: &str = "`cairn log` lists the deletions that the backups have,
 /// What an undo looks for.
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
-    /// The state at revision `to`. With `to_the_end`, also all later changes of its keys.
+    /// The state at revision `to`. With `to_the_end`, also all later changes of the collected keys, up to the
+    /// end of the backups.
     State { to: i64, to_the_end: bool },
     /// The deletion that has left the selected container deleted or terminating.
     Deletion,
@@ -39,8 +41,8 @@ pub(super) async fn search(
     // The replay must include the revision `must_include`, and ends after the revision `until`.
     let (mut must_include, mut until) = match goal {
         Goal::State { to, to_the_end: true } => (to, end),
-        // The replay continues for `SOON` after `to`, because what Kubernetes did next shows whether it was
-        // deleting an object.
+        // The replay continues for `SOON` seconds after `to`, because what Kubernetes did next shows whether
+        // it was deleting an object.
         Goal::State { to, .. } => {
             // `backups.listed()` has the revision and time at the end of each backup file.
             let time = backups.listed().filter(|state| state.revision >= to).map(|state| state.time).min();
@@ -49,8 +51,9 @@ pub(super) async fn search(
         }
         Goal::Deletion | Goal::EarlierDeletion => (end, end),
     };
-    // `earlier` is the number of additional, older full backups to span. When a replay is repeated from an
-    // earlier full backup, `extended` has the first and last revision of the previous attempt.
+    // The route begins `earlier` full backups before the last full backup that precedes `must_include`. When
+    // a replay is repeated from an older full backup, `extended` has the first and last revision of the
+    // previous attempt.
     let mut earlier = 0;
     let mut extended = None;
     // Whether a damaged file prevents going further back.
@@ -113,7 +116,8 @@ pub(super) async fn search(
         };
         // An object that was being deleted at `to` is restored as it was before its mark. That needs all its
         // versions, so its key is added to `whole`, the keys for which a replay keeps every version, and the
-        // replay is repeated.
+        // replay is repeated. If the key was in `whole` already and the version before its deletion is still
+        // missing (`Deletion::Compacted`), the deletion may have begun before this replay.
         let known = collected.whole.len();
         for pair in to.into_iter().flat_map(|to| past.pairs(to)) {
             if past.is_deleted_after(&pair.key, pair.mod_revision)
@@ -148,8 +152,10 @@ async fn replay(
     Ok(past)
 }
 
-/// Whether the version of an encrypted container in the full backup can be the one that began its deletion:
-/// it was written again soon, or it is a Namespace that had lost its default ServiceAccount.
+/// Whether an encrypted container may already have its mark in the full backup. Encryption hides the
+/// `deletionTimestamp`, so there are only two signs: the container was written again within `SOON` seconds of
+/// the backup, or it is a Namespace that lacks its default ServiceAccount while the Namespace `default` has
+/// one.
 fn may_be_marked(past: &PastVersions, container: &Container) -> bool {
     let key = container.key();
     let first = past.first;

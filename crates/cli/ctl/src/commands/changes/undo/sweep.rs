@@ -3,7 +3,10 @@
 //! Kubernetes' namespace controller reads the Namespace once, and then deletes its objects kind after kind;
 //! this is called a *sweep* here. Making the Namespace active prevents the next sweep, but does not stop the
 //! current one, and nothing in the store shows when it ends. So the undo waits until no more objects
-//! disappear, and then puts those back too.
+//! disappear, and then also puts back the objects that have disappeared meanwhile.
+//!
+//! A container is *stopped* if it is terminating and the plan makes it active again; `Undo::stopped` has
+//! these containers. The *wanted* version of a key is the one that the undo restores.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -26,8 +29,8 @@ use crate::reading::scope::Scope;
 use crate::writing::consent::Plan as _;
 use crate::writing::plan::{Action, Step};
 
-/// A sweep counts as finished when no object has disappeared for this long. A sweep passes the kinds without
-/// objects within a few seconds.
+/// A sweep counts as finished when no object has disappeared for this long. A running sweep deletes nothing
+/// while it checks kinds that have no objects, but such a pause lasts only a few seconds.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(2);
 
@@ -35,7 +38,8 @@ const POLL: Duration = Duration::from_secs(2);
 /// it, which then needs another round.
 const ROUNDS: usize = 5;
 
-/// If the step from `before` to `after` makes a terminating container active again, returns that container.
+/// If the undo makes a terminating container active again, returns that container. In a `Difference`,
+/// `before` is the key's version before the undo, and `after` is the wanted version.
 pub(super) fn stopped(scope: &Scope, Difference { before, after }: &Difference) -> Option<Container> {
     let now = before.as_ref().filter(|_| after.is_some())?;
     scope.container_at(now).filter(|_| deletion_start::is_terminating(&now.value))
@@ -43,6 +47,7 @@ pub(super) fn stopped(scope: &Scope, Difference { before, after }: &Difference) 
 
 /// The encrypted containers that may be terminating, because they have changed and lost objects.
 pub(super) fn possibly_stopped(scope: &Scope, steps: &[Step]) -> Vec<Container> {
+    // `revives` is true for a key that was deleted after its wanted version, even if it was created again.
     let changed = steps.iter().filter(|step| step.action == Action::Change && !step.revives);
     let encrypted = changed.filter_map(|step| step.wanted.as_ref()).filter(|pair| is_encrypted(&pair.value));
     let has_lost =
@@ -50,8 +55,9 @@ pub(super) fn possibly_stopped(scope: &Scope, steps: &[Step]) -> Vec<Container> 
     encrypted.filter_map(|pair| scope.container_at(pair)).filter(has_lost).collect()
 }
 
-/// Whether a wanted object in one of these containers is missing, terminating or replaced. The container
-/// always counts, because the end of a sweep removes its finalizer.
+/// Whether a wanted object in one of these containers is missing, terminating or replaced. Any difference in
+/// one of the containers themselves also counts as a loss, because the end of a sweep removes the container's
+/// finalizer.
 fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Difference) -> bool {
     let Some(wanted) = after else { return false };
     if Container::at(&wanted.key).is_some_and(|one| containers.contains(&one)) {
@@ -62,7 +68,7 @@ fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Diff
     let Some(now) = before else { return true };
     if is_encrypted(&now.value) {
         // Encryption makes a mark look like any other update, so an object counts as lost if it was created
-        // anew, or if its kind can be marked.
+        // anew, or if its kind is not in `UNMARKED`, the kinds that are rarely marked before their deletion.
         return now.version == 1 || !path.is_one_of(&deletion_start::UNMARKED);
     }
     let both = kubernetes::metadata(&now.value).zip(kubernetes::metadata(&wanted.value));
@@ -81,8 +87,11 @@ impl Undo<'_> {
                 // resumes that run, and the sweep may still be going on.
                 Some(Action::AlreadyDone) => !self.has_writes(),
                 // The container was written after `seen`. The sweep is over unless its last stored version is
-                // still the same incarnation, and may be marked.
+                // of an object that was created by revision `seen`, and is marked or may be marked (because
+                // it is encrypted).
                 Some(Action::WrittenLater) => {
+                    // `newest` returns the newest version before a revision, or the newest of all for
+                    // revision 0.
                     let last = match self.cluster.newest(&key, 0).await? {
                         Some(last) if last.deleted => self.cluster.newest(&key, last.revision).await?,
                         last => last,
@@ -107,6 +116,7 @@ impl Undo<'_> {
         if self.stopped.is_empty() {
             return Ok(());
         }
+        // `rest` is the printed command that lists the objects that are still missing.
         let rest = self.line_for(Extent::DeletionsAfter(self.to), self.source.clone(), false);
         let names =
             human::one_line(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
@@ -117,8 +127,8 @@ impl Undo<'_> {
             QUIET_TIME.as_secs()
         );
         let mut steps = mem::take(&mut self.steps);
-        // The rounds make new plans. The original one is restored afterwards, for the report and the printed
-        // commands.
+        // Each round makes a new plan. The revision `seen` and the checksum of the original plan are restored
+        // afterwards, for the report and the printed commands.
         let plan = (self.seen, self.sum);
         let result = self.rounds(&mut steps).await;
         (self.steps, (self.seen, self.sum)) = (steps, plan);
@@ -138,8 +148,8 @@ impl Undo<'_> {
                 planned = self.plan_when_quiet(&containers) => planned?,
                 () = signals.recv() => return Err(Failure::new(INTERRUPTED, "interrupted")),
             }
-            // An object that the plan has reported as left alone is written only if it has been deleted
-            // since.
+            // The plan has skipped the encrypted objects whose change may be a mark (`MaybeMarked`), and has
+            // reported them as left alone. Such an object is written only if it has been deleted since.
             let left = done.iter().filter(|step| step.action == Action::MaybeMarked);
             let left: BTreeSet<Bytes> = left.map(|step| step.key.clone()).collect();
             self.steps.retain(|step| step.action != Action::Change || !left.contains(&step.key));
@@ -148,8 +158,8 @@ impl Undo<'_> {
             let Undo { steps, rules, written, .. } = self;
             let progress = deletions.write(steps, rules, batch, written, None).await?;
             steps.truncate(progress.steps);
-            let again: BTreeSet<&Bytes> = steps.iter().map(|step| &step.key).collect();
-            done.retain(|step| !again.contains(&step.key));
+            let replanned_keys: BTreeSet<&Bytes> = steps.iter().map(|step| &step.key).collect();
+            done.retain(|step| !replanned_keys.contains(&step.key));
             done.append(steps);
             if progress.stop.is_some() || self.stopped.is_empty() {
                 return progress.stop.map_or(Ok(()), Err);

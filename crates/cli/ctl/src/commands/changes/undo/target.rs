@@ -1,5 +1,5 @@
-//! Finds the revision that an undo goes back to. Without `--to`, `--namespace` and `--crd` find it in the
-//! history of their container.
+//! Finds the revision that an undo goes back to. If `--to` is missing, that revision comes from the history
+//! of the container that `--namespace` or `--crd` names.
 
 use kubernetes::Container;
 
@@ -15,7 +15,7 @@ use crate::reading::point_in_time::RevisionFlag;
 use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 
-/// The two revisions of an undo.
+/// The two revisions of an undo, and the backups in which they were looked up.
 pub(super) struct Target {
     /// The revision whose state is wanted.
     pub(super) to: i64,
@@ -36,8 +36,8 @@ impl Target {
         mut seen: Option<i64>,
     ) -> Result<Target, Failure> {
         let mut to = call.flags.text("to").to_owned();
-        // The loop repeats only if the container was created again. That sets `to`, so the second round is
-        // the last.
+        // The loop repeats only if `to` is empty and the container was created again after its deletion. That
+        // case sets `to`, so the second iteration is the last.
         loop {
             let revision_flag = Some(RevisionFlag { flag: "to", text: &to }).filter(|_| !to.is_empty());
             // If the cluster's history has the deletion, the backups are not used, because they may not have
@@ -63,6 +63,8 @@ impl Target {
                         "The {name} was deleted at revision {deleted}, and exists again. Later writes are kept."
                     );
                     to = (deleted - 1).to_string();
+                    // `is_own` means that `deleted` is a revision of the running cluster, and not of another
+                    // cluster or timeline. Only then can the undo end at that revision.
                     seen = seen.or(is_own.then_some(deleted));
                 }
             }
@@ -73,6 +75,9 @@ impl Target {
 /// Whether the cluster's history has the beginning of the deletion that is to be undone.
 async fn is_recent(cluster: &Cluster, container: &Container, to: Option<RevisionFlag<'_>>) -> bool {
     let history = History::Cluster(cluster);
+    // `Began` has the revision at which the deletion began, so `--to` must be the revision before.
+    // `Deletion::None` means that the container is neither deleted nor terminating now. `last_of` then looks
+    // for an earlier deletion.
     match (deletion_start::of_container(history, container, cluster.revision).await, to) {
         (Ok(Deletion::Began(mark)), to) => to.is_none_or(|to| to.text.parse() == Ok(mark - 1)),
         (Ok(Deletion::None), None) => {
@@ -95,8 +100,9 @@ async fn in_history(
         Some(revision_flag) => Some(revision_flag.revision(cluster).await?),
         None => None,
     };
-    // A command with `--plan` keeps its `--to` and `--seen`, since its checksum covers the changes between
-    // these revisions.
+    // For a container, `before_deletion` may move `to` back to before the deletion began. `to` stays fixed in
+    // two cases: the checksum in `--plan` covers the changes between the given `--to` and `--seen`, and a
+    // `to` in the future is left for the caller to refuse.
     let is_fixed = to.is_some_and(|to| call.flags.is_given("plan") || to > cluster.revision);
     let Some(container) = scope.container().filter(|_| !is_fixed) else {
         return Ok(Found::State(to.unwrap_or(cluster.revision), None));

@@ -35,7 +35,7 @@ const CONCURRENT: usize = 16;
 struct Spool {
     file: File,
     length: u64,
-    /// The revision, offset and length of each key.
+    /// For each key: its `mod_revision`, and the offset and the length of its record in `file`.
     rows: Vec<(i64, u64, usize)>,
     leases: BTreeSet<u64>,
 }
@@ -67,6 +67,8 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     let tenant = tenants.iter().find(|tenant| tenant.name == *name);
     let tenant =
         tenant.ok_or_else(|| Failure::new(ERROR, format!("there is no tenant {}", human::one_line(name))))?;
+    // Takes a fingerprint of the exported revision, so that a reconnection during the export cannot continue
+    // on a twin.
     cluster.remember_revision(cluster.revision).await;
     let pairs = pairs(&cluster, &tenant.prefix, path).await?;
     let leases = leases(&cluster, pairs.leases.clone()).await?;
@@ -142,9 +144,9 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&name)?;
     let part = Unfinished::new(name.into());
     let mut writer = bolt::Writer::create(file)?;
-    // Create etcd's buckets. All but `key` stay empty.
-    for empty in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key"] {
-        writer.bucket(empty.as_bytes())?;
+    // Creates etcd's buckets up to `key`, in the order of their names. Of these, only `key` is filled.
+    for bucket in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key"] {
+        writer.bucket(bucket.as_bytes())?;
     }
     pairs.rows.sort_unstable();
     let mut record = Vec::new();
@@ -162,7 +164,7 @@ fn save(path: &Path, revision: i64, mut pairs: Spool, leases: &[Lease]) -> Resul
     writer.bucket(b"members")?;
     writer.bucket(b"members_removed")?;
     // The exported revision is stored as the compacted revision. A restored member starts at that revision,
-    // even if its last key is older.
+    // even if all exported keys were last written at earlier revisions.
     for mark in ["finishedCompactRev", "scheduledCompactRev"] {
         writer.put(b"meta", mark.as_bytes(), &row_key(revision, 0))?;
     }

@@ -1,5 +1,6 @@
-//! Plans the writes of `tenant set`, as a pure function of the cluster's state. The command grants only the
-//! access that its flags request. A *move* is a change of the tenant's prefix.
+//! Plans the writes of `tenant set`, as a pure function of the cluster's state. A tenant can have a user, who
+//! gets access to the tenant's prefix through the tenant's *role*. The command grants only the access that
+//! its flags request. A *move* is a change of the tenant's prefix.
 //!
 //! The writes are separate requests, and the command can be interrupted after each. Their order makes that
 //! harmless:
@@ -11,11 +12,12 @@
 //! 4. The new user gains the role, only after the role's other permissions are revoked.
 //!
 //! Between steps 2 and 3, the role has a prefix that the tenant lacks, which looks like a permission that the
-//! operator has granted. So a move first stores that prefix in a [record](move_record). Any later command
-//! then moves the role to the prefix that it saves.
+//! operator has granted. So a move first stores that prefix in a [record](move_record). After an
+//! interruption, any later `tenant set` finds the record, and moves the role to the prefix that this later
+//! command saves.
 //!
-//! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs
-//! is changed.
+//! Each change of users or roles raises the auth revision, which makes clients' requests in flight fail. So
+//! the plan leaves out every write that would change nothing.
 
 #[cfg(test)]
 mod tests;
@@ -82,15 +84,16 @@ pub(super) enum Step {
 }
 
 impl Change {
-    /// Checks a request as a member would, since the role changes before a member sees the whole request.
+    /// Validates a request as a member would. The role is changed before the request is sent, so a member's
+    /// own refusal would come too late.
     pub(super) fn new(tenants: &Tenants, mut request: ChangeTenantRequest) -> Result<Change, String> {
         let before = tenants.named(&request.name).cloned();
         let user = request.user.as_ref().or(before.as_ref().map(|before| &before.user));
         if let Some(prefix) = &request.prefix
             && user.is_some_and(|user| !user.is_empty())
             && before.as_ref().is_none_or(|before| before.user.is_empty() || before.prefix != *prefix)
-            // A prefix such as `/cp1` is written like an `--etcd-prefix`, to which kube-apiserver also adds a
-            // slash.
+            // A prefix such as `/cp1` looks like an `--etcd-prefix`, to which kube-apiserver appends a slash.
+            // So a slash is appended here too, when a user first gets access to that prefix.
             && prefix.starts_with(b"/")
             && prefix.last().is_some_and(u8::is_ascii_alphanumeric)
         {
@@ -114,7 +117,8 @@ impl Change {
         self.before.as_ref().filter(|before| !before.user.is_empty())
     }
 
-    /// Whether a user must not keep the role.
+    /// Whether this change takes the role away from `user`. That affects the tenant's previous user. If the
+    /// tenant gets its first user, it affects every other holder of the leftover role.
     pub(super) fn replaces(&self, user: &str) -> bool {
         let is_previous = self.in_use().map_or(!self.after.user.is_empty(), |before| before.user == user);
         is_previous && user != self.after.user
@@ -140,8 +144,9 @@ impl Change {
         Ok(steps)
     }
 
-    /// The part of the request that the cluster refuses unless all members support it. This part changes no
-    /// access, so it is saved first, and a refusal leaves the role untouched.
+    /// The part of the request that the cluster refuses unless the releases of all members support it: the
+    /// creation of a tenant, or a write rate. This part changes no access, so it is saved first, and a
+    /// refusal leaves the role untouched.
     fn support_probe(&self) -> Option<ChangeTenantRequest> {
         let without_user = ChangeTenantRequest { user: None, ..self.request.clone() };
         match self.before {
@@ -154,8 +159,9 @@ impl Change {
         }
     }
 
-    /// The steps that set up a role that has none of the tenant's keys, or that move a role to a new prefix.
-    /// Any other role stays as it is.
+    /// The steps that change the role's permissions. A role without access to any of the tenant's keys is
+    /// *set up*: it gets the tenant's prefix. After a change of the prefix, the role is moved. In all other
+    /// cases, there are no steps.
     fn permissions(&self, access: &Access) -> Result<Vec<Step>, String> {
         let found = access.role.as_deref().unwrap_or_default();
         let recorded = access.record.as_deref().unwrap_or_default();
@@ -165,6 +171,7 @@ impl Change {
         let counter = compaction_counter(name);
         let (counters, found): (Vec<Permission>, Vec<Permission>) =
             found.iter().cloned().partition(|one| one.key == counter && one.range_end.is_empty());
+        // The keys that a permission and a prefix have in common.
         let shared = |one: &Permission, prefix| range(one).intersection(&KeyRange::prefix(prefix));
         let is_inside = |one: &Permission| shared(one, prefix) == range(one);
         // Whether the role already has access to any of the tenant's keys.
@@ -177,6 +184,7 @@ impl Change {
         let former = self.in_use().map(|before| &before.prefix).filter(|former| *former != prefix);
         let is_moved = former.is_some() || !abandoned.is_empty();
         let recorded_kind = recorded.first().filter(|_| is_moved).map(Permission::perm_type);
+        // Whether this change sets the role up.
         let is_new = self.sets_user() && !is_set_up && recorded_kind.is_none();
         if !is_new && !is_moved {
             return Ok(Vec::new());
@@ -201,12 +209,14 @@ impl Change {
             ));
         }
         let permission = |kind: Type, key, range_end| Permission { perm_type: kind.into(), key, range_end };
+        // A setup or a change of the prefix also revokes the role's permissions outside of the new prefix.
         let clears = is_new || former.is_some();
         let elsewhere = found.iter().filter(|one| clears && !is_inside(one) && !is_former(one));
         let mut steps = Vec::from_iter(elsewhere.cloned().map(Step::Revoke));
         let present = on_prefix(&found, prefix);
         // The compaction counter is granted before the prefix, because a role with the prefix counts as set
-        // up, and a repeated command would skip it.
+        // up. After an interruption between the two grants, a repeated command would otherwise never grant
+        // the counter.
         if is_new && counters.is_empty() && present.or(kind) == Some(Type::Readwrite) {
             steps.push(Step::Grant(permission(Type::Readwrite, counter, Bytes::new())));
         }

@@ -20,8 +20,8 @@ pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, E
     if change.after.user.is_empty() && !change.sets_user() {
         return Ok(Access::default());
     }
-    // A role of this name exists only while a change of the tenant's prefix is unfinished, and records the
-    // new prefix.
+    // A *move* is a change of the tenant's prefix. Its *record* is a role that exists only while the move is
+    // unfinished, and has the permissions for the new prefix. `move_record` returns that role's name.
     let record = permissions(cluster, move_record(&change.after.name)).await?;
     let role = role(&change.after.name);
     let user = &change.after.user;
@@ -31,6 +31,7 @@ pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, E
     if access.role.is_none() {
         return Ok(access);
     }
+    // The users that matter are the tenant's user, and those from whom this change takes the role away.
     for name in users.into_iter().filter(|name| name == user || change.replaces(name)) {
         if cluster.send(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
             access.holders.push(name);
@@ -52,6 +53,7 @@ pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Res
     let role = role(&tenant.name);
     let user = tenant.user.clone();
     let name = human::one_line(&tenant.user);
+    // The name of the role that records an unfinished change of the tenant's prefix.
     let record = move_record(&tenant.name);
     let written = match step {
         // The caller saves the tenant itself.
@@ -96,7 +98,8 @@ pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Res
     }
 }
 
-/// Prints what the user lacks after a change, or what it has gained.
+/// Prints what the tenant's user still needs to access the prefix. If the user has that access and
+/// `has_changed` is true, prints a confirmation instead.
 pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool) -> Result<(), Error> {
     let tenant = &change.after;
     if tenant.user.is_empty() {

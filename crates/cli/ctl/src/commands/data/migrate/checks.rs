@@ -22,7 +22,8 @@ enum Finding {
     Fail(String),
 }
 
-/// Runs all checks. Returns true if the cluster can be moved.
+/// Runs all checks. Returns true if the cluster can be moved. `replaced` is `--replace`: it maps the name of
+/// each member that is to be replaced to the peer URL of the new member.
 ///
 /// # Errors
 /// The member list is not available.
@@ -49,8 +50,9 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
-    // The check `members` reports members that do not respond. Such a member may exist only in a wrong member
-    // list, so in that case the lists are compared.
+    // The data can be compared only if all members respond. A member that does not respond was reported
+    // above, but it may exist only in one server's wrong member list. So in that case the servers' member
+    // lists are compared instead.
     let compared = match all.iter().all(|member| member.info.is_ok()) {
         true => Some(verification::compare(members, &all).await),
         false => {
@@ -127,7 +129,8 @@ fn versions(all: &[Member]) -> Finding {
     if let Some((_, new)) = newest.filter(|(version, _)| *version >= (3, 8, 0)) {
         return Fail(format!("{}: Cairn can share a cluster only with etcd 3.5 to 3.7", new.described()));
     }
-    // These patch releases precede the last fix in the table in docs/reference/clusters.md.
+    // docs/reference/clusters.md has a table of etcd's fixes that change how requests are applied. These
+    // patch releases lack at least one of them.
     let is_old = |(version, _): &(_, &Member)| matches!(version, (3, 5, ..36) | (3, 6, ..14) | (3, 7, ..1));
     let Some((version, old)) = etcds(all).filter(is_old).min_by_key(|(version, _)| *version) else {
         return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned());
@@ -219,8 +222,9 @@ async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     }
 }
 
-/// Finds a member whose etcd release serves some requests without a login. The version decides; a test
-/// request would show nothing, since a client certificate logs this command in.
+/// Finds a member whose etcd release serves some requests without a login. Only the version is checked. A
+/// trial request without a login would prove nothing, because a client certificate would log this command in
+/// anyway.
 fn lenient_member(all: &[Member]) -> Option<&Member> {
     let is_lenient = |version| matches!(version, (3, 4, ..42) | (3, 5, ..28) | (3, 6, ..9));
     etcds(all).find_map(|(version, member)| is_lenient(version).then_some(member))
@@ -229,7 +233,8 @@ fn lenient_member(all: &[Member]) -> Option<&Member> {
 /// Warns of clients that Cairn will refuse, unless authentication is known to be disabled.
 async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
     let old = lenient_member(all)?;
-    // The request for the auth status is sent only if no member can run etcd 3.4, which panics at it.
+    // etcd 3.4 panics at an `AuthStatus` request, so the request is sent only if all members are known to be
+    // newer.
     if support_auth_status(all)
         && members.send_to(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
     {
@@ -269,7 +274,8 @@ fn data(compared: ComparisonResult, all: &[Member], to: Kind) -> Vec<Finding> {
     }
 }
 
-/// Checks whether each member can apply the entries of all others.
+/// Checks whether each member can apply the Raft entries of all others, and that no member has keys of the v2
+/// API.
 async fn entries(members: &Members, all: &[Member]) -> Finding {
     let oldest = etcds(all).find(|(version, _)| *version < (3, 6, 0));
     let crashing = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
@@ -341,8 +347,8 @@ fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Fi
         }
         None => Note(format!("{} will be converted in place, and its old files are kept", member.name())),
     });
-    // A name is accepted if the new member's URL is in the cluster, because an earlier run may have replaced
-    // the old member.
+    // A name that no member has is still accepted if the new member's URL is in the cluster, because an
+    // earlier run may have replaced the old member.
     let unknown = replaced.iter().filter(|(name, url)| {
         !all.iter().any(|member| member.listed.name == **name || member.listed.peer_ur_ls.contains(url))
     });

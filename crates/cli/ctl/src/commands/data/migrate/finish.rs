@@ -34,6 +34,7 @@ It first prints the members and the cluster version, and asks on a terminal."#;
 
 async fn finish(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
+    // `Kind::Cairn` is the kind of server that the migration leads to.
     let mut members = Members::of(&call, connected.settings.clone(), Kind::Cairn).await?;
     let all = members.query_all().await?;
     // The cluster version, from the first member that reports it.
@@ -66,7 +67,7 @@ async fn finish(mut call: Call) -> Result<(), Failure> {
     )
 }
 
-/// What the command changes.
+/// The text that shows the operator the members, the cluster version, and what the command will change.
 fn plan(all: &[Member], version: &str) -> String {
     let names: Vec<String> = all.iter().map(Member::described).collect();
     let downgrade = all.iter().find_map(Member::downgrade);

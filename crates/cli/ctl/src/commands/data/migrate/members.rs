@@ -26,7 +26,7 @@ use crate::connection::scan::topology::Topology;
 /// How long a membership change is retried while etcd refuses it as unhealthy.
 const CHANGE_RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// How long a member may be behind while the member lists are compared.
+/// How long a comparison of the member lists waits for a member that is behind.
 const MAX_WAIT_FOR_LISTS: Duration = Duration::from_secs(5);
 
 /// The server program that a member runs.
@@ -112,7 +112,8 @@ impl Member {
     }
 }
 
-/// Whether all members can apply the entry of an `AuthStatus` request, at which etcd 3.4 panics.
+/// Whether all members are known to support `AuthStatus`. That request goes through the Raft log, and etcd
+/// 3.4 panics when it applies the entry.
 pub(super) fn support_auth_status(all: &[Member]) -> bool {
     all.iter()
         .all(|member| member.info.is_ok() && member.etcd_version().is_none_or(|version| version >= (3, 5, 0)))
@@ -122,7 +123,7 @@ pub(super) fn support_auth_status(all: &[Member]) -> bool {
 pub(super) struct Members {
     scanner: ClusterScanner,
     cluster_id: u64,
-    /// The server that the members are migrated to.
+    /// The server program that the members are migrated to.
     pub(super) to: Kind,
     /// The client's settings. Their endpoints are those of the voters that responded in the last scan.
     settings: Settings,
@@ -210,7 +211,7 @@ impl Members {
             self.settings.endpoints = voters;
         }
         self.topology = scan.topology;
-        // If the member lists differ, some may have an unstarted learner that does not really exist, and so
+        // An unstarted learner that only some voters have in their member lists does not really exist, and so
         // never responds. Such a learner is left out, so that it does not block a migration back to etcd.
         let is_unstarted = |member: &Member| member.listed.is_learner && member.listed.name.is_empty();
         if self.to == Kind::Etcd
@@ -229,7 +230,7 @@ impl Members {
         join_all(links).await.into_iter().flatten().collect()
     }
 
-    /// Compares the member lists of the voters that respond.
+    /// Compares the member lists of the voters that respond. Returns `None` if no difference is found.
     pub(super) async fn compare_lists(&self, all: &[Member]) -> Option<Difference> {
         let voters = self.voter_links(all).await;
         comparison::compare(&voters, &[Subject::Members], MAX_WAIT_FOR_LISTS).await.differences.pop()

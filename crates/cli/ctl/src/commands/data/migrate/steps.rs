@@ -1,4 +1,6 @@
-//! Migrates the members one at a time. What has to be done on a member's machine is printed for the operator.
+//! Migrates the members one at a time, from etcd to Cairn or back. A member is either *switched* (restarted
+//! with the other server on the same data), or *replaced* by a new member. What has to be done on a member's
+//! machine is printed for the operator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,13 +20,15 @@ use crate::base::output::line;
 /// The interval of queries while waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many queries in a row another member may fail while one member is being switched.
+/// While one member is being switched, another member counts as down after this many failed queries in a row.
+/// This is also the number of retries of a query for the member list.
 const MAX_FAILURES: u32 = 10;
 
 /// The number of attempts to transfer leadership. A transfer fails if the new leader is behind.
 const TRANSFER_ATTEMPTS: usize = 10;
 
-/// A migration. `members.to` is the server to which the members move.
+/// A migration. `members.to` is the server program, Cairn or etcd, that all members are to run. A member has
+/// *moved* once it runs that program.
 pub(super) struct Steps {
     pub(super) members: Members,
     /// The peer URLs of new members, by the names of the members that they replace.
@@ -33,7 +37,7 @@ pub(super) struct Steps {
     pub(super) wait: Duration,
 }
 
-/// The error that stops the move, with a hint how to continue.
+/// The error that stops the migration, with a hint on how to resume it.
 fn stopped(message: impl std::fmt::Display) -> Failure {
     Failure::new(
         ERROR,
@@ -51,7 +55,7 @@ impl Steps {
         match (&failures[..], &learners[..]) {
             ([member], []) => self.switch_server(member, &all).await?,
             // Only a learner that `--replace` names is joined. Any other learner was not added by this
-            // command, and the checks report it.
+            // command, and is left to the migration's checks of the cluster, which report it.
             ([] | [_], [new])
                 if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.members.to) =>
             {
@@ -68,7 +72,7 @@ impl Steps {
         Ok(!self.query_all().await?.iter().any(|member| member.is_to_move(self.members.to)))
     }
 
-    /// Moves all members that run another server.
+    /// Migrates all members that do not run `members.to` yet.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         loop {
             let all = self.query_all().await?;
@@ -113,11 +117,11 @@ impl Steps {
         let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.members.to)) else {
             return Ok(());
         };
-        let mut last = String::new();
+        let mut last_error = String::new();
         for _ in 0..TRANSFER_ATTEMPTS {
             let request = MoveLeaderRequest { target_id: successor.listed.id };
             if let Err(error) = self.members.send_to(&leaving.listed, request).await {
-                last = format!(": {error}");
+                last_error = format!(": {error}");
             }
             let leader = self.members.query(&leaving.listed).await.map(|info| info.status.leader);
             if leader.is_ok_and(|leader| leader != 0 && leader != leaving.listed.id) {
@@ -129,7 +133,10 @@ impl Steps {
             }
             sleep(INTERVAL).await;
         }
-        Err(stopped(format!("cannot transfer leadership: {} is still the leader{last}", leaving.name())))
+        Err(stopped(format!(
+            "cannot transfer leadership: {} is still the leader{last_error}",
+            leaving.name()
+        )))
     }
 
     /// Prints how to switch a member's server, and waits until the operator has done so. The wait also ends
@@ -179,8 +186,8 @@ impl Steps {
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
             }
-            // One member may be down, even if it is not this one, because the operator may be switching
-            // another member instead. If two are down, the migration stops.
+            // Any one member may be down, because the operator may be switching a member other than `member`.
+            // If two are down, the migration stops.
             let down_count =
                 failures.iter().filter(|count| **count >= MAX_FAILURES).count() + usize::from(own.is_err());
             if let Some(at) =
@@ -287,7 +294,8 @@ impl Steps {
         }
     }
 
-    /// Waits until all members have a leader and have applied what was committed, and compares them.
+    /// Waits until all members have a leader and have applied what was committed, and then compares their
+    /// data.
     async fn wait_until_equal(&mut self) -> Result<(), Failure> {
         let until = Instant::now() + self.wait;
         let goal = self.committed().await;

@@ -6,9 +6,11 @@ use super::members::{Kind, Member, Members, support_auth_status};
 use crate::connection::comparison::keys::{self, Keys};
 use crate::connection::comparison::{self, Subject};
 
-/// How long members may be behind, or have hashes that cannot be compared because of running compactions.
+/// How long a comparison waits for members that lag, and for running compactions, during which the members'
+/// hashes cannot be compared.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
+/// The *subjects*: the parts of the members' state that are compared besides the keys.
 const SUBJECTS: [Subject; 6] = [
     Subject::Members,
     Subject::AuthRevision,
@@ -20,8 +22,8 @@ const SUBJECTS: [Subject; 6] = [
 
 /// The result of a comparison.
 pub(super) enum ComparisonResult {
-    /// The members have the same data at this revision. The sentences name what could not be compared, for
-    /// example for lack of a permission.
+    /// The members have the same data at this revision. Each string describes a subject that could not be
+    /// compared, for example for lack of a permission.
     Same(i64, Vec<String>),
     /// The members differ, as the text describes.
     Different(String),
@@ -29,7 +31,8 @@ pub(super) enum ComparisonResult {
     Failed(String),
 }
 
-/// What to do about a difference.
+/// The advice to the operator if the members differ. `to` is the server to which the members are being
+/// migrated.
 pub(super) fn next_step(all: &[Member], to: Kind) -> &'static str {
     let runs = |kind| all.iter().any(|member| member.kind() == Some(kind));
     match to {
@@ -53,7 +56,7 @@ pub(super) fn next_step(all: &[Member], to: Kind) -> &'static str {
     }
 }
 
-/// Compares all subjects, and then the keys. All members must have responded.
+/// Compares all subjects, and then the keys. Call it only if every member in `all` has responded.
 pub(super) async fn compare(members: &Members, all: &[Member]) -> ComparisonResult {
     // etcd 3.4 panics at the request for the auth revision, so that subject is skipped if a member may run
     // 3.4.

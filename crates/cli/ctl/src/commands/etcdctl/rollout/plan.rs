@@ -1,13 +1,13 @@
 //! Decides whether a change of the StatefulSet keeps the quorum.
 //!
-//! Kubernetes deletes surplus pods at once. It then replaces the others from the highest ordinal down, and
-//! waits until each is ready. With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready,
-//! and it never consults the disruption budget. So when it stops a pod, all higher pods are ready, and the
-//! lower ones are as they were before the change. The quorum is most at risk during the restart of the
-//! highest ready pod.
+//! A pod or member is *surplus* if its ordinal is at least the new number of pods. Kubernetes deletes surplus
+//! pods at once. It then replaces the others from the highest ordinal down, and waits until each is ready.
+//! With `podManagementPolicy: Parallel`, it ignores lower pods that are not ready, and it never consults the
+//! disruption budget. So when it stops a pod, all higher pods are ready, and the lower ones are as they were
+//! before the change. The quorum is most at risk during the restart of the highest ready pod.
 //!
-//! A broken pod above all ready ones therefore does not block the change. That is the state after a failed
-//! upgrade.
+//! A broken pod above all ready ones therefore does not block the change. A failed upgrade leaves such a pod,
+//! since the rollout begins at the highest ordinal.
 
 /// What a pod's metrics port reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,8 @@ pub(super) enum Pod {
 /// The cluster before the change. Pods and members are identified by their ordinals.
 #[derive(Debug)]
 pub(super) struct View {
-    /// The number of pods after the change.
+    /// The number of pods after the change: the StatefulSet's `replicas`, which are unrelated to Cairn's
+    /// replicas.
     pub(super) replicas: usize,
     /// The number of members before the change, as the running Helm release has recorded it.
     pub(super) previous: Option<usize>,
@@ -39,9 +40,9 @@ pub(super) enum Step {
     Proceed,
     /// Removes the member with this ordinal.
     Remove(usize),
-    /// The change may proceed if this state lasts.
+    /// Wait for the state to change. If it does not, the change may proceed anyway.
     Wait(WaitReason),
-    /// The change is refused if this state lasts.
+    /// The change is unsafe now, and is refused unless the state improves.
     Refuse(RefusalReason),
 }
 
@@ -68,13 +69,14 @@ pub(super) enum RefusalReason {
 impl View {
     /// Chooses the next step. Every reason for a refusal is found before the first member is removed.
     pub(super) fn step(&self) -> Step {
-        let (stay, go) = self.pods.split_at(self.replicas);
+        let (staying_pods, surplus_pods) = self.pods.split_at(self.replicas);
         let surplus = self.members.iter().flatten().copied().filter(|at| *at >= self.replicas);
         // `next` is the surplus member to remove next. Members that are down are removed first, since that
         // raises the number of failures that the cluster tolerates.
         let next = surplus.max_by_key(|at| (!self.is_ready(*at), *at));
         let is_reachable = |pods: &[Pod]| pods.iter().any(|pod| *pod != Pod::Unreachable);
-        let has_shrunk = self.previous.is_some_and(|previous| previous > self.replicas) || is_reachable(go);
+        let has_shrunk =
+            self.previous.is_some_and(|previous| previous > self.replicas) || is_reachable(surplus_pods);
         match self.members {
             None if has_shrunk => return Step::Refuse(RefusalReason::NoMemberList),
             Some(_) if !is_reachable(&self.pods) => return Step::Refuse(RefusalReason::NoProbes),
@@ -88,14 +90,13 @@ impl View {
         let Some(highest) = (0..self.replicas).rfind(|at| self.is_ready(*at)) else {
             return Step::Wait(WaitReason::NoPodReady);
         };
-        // A cluster of one or two members loses its quorum during any restart, so its changes are not refused
-        // for that.
-        // `spare` is the number of members that may be down.
+        // `spare` is the number of members that may be down. It is 0 for one or two members: such a cluster
+        // loses its quorum during any restart, so a restart is no reason to refuse its change.
         let spare = self.replicas - quorum;
         if spare > 0 && self.not_ready().filter(|at| *at < highest).count() >= spare {
             return Step::Refuse(RefusalReason::Restart(highest));
         }
-        match (next, stay.iter().position(|pod| *pod == Pod::JustStarted)) {
+        match (next, staying_pods.iter().position(|pod| *pod == Pod::JustStarted)) {
             (Some(at), _) => Step::Remove(at),
             (None, Some(at)) if spare > 0 => Step::Wait(WaitReason::JustStarted(at)),
             (None, _) => Step::Proceed,

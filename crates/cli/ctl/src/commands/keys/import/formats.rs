@@ -7,8 +7,9 @@
 //! | `etcdctl get -w json` | `{"header": …, "kvs": […]}`, or that list with its revisions | base64 | base64; absent if empty |
 //! | `consul kv export`, `/v1/kv/?recurse` | `[…]`, with field names in either case | text | base64; null if empty |
 //!
-//! Consul does not require the field `flags`, but a list without it could also have been cut out of a file in
-//! one of the other two formats. [`ConsulEvidence`] decides that case.
+//! A *bare list* is a file that is only a JSON array. The field `flags` identifies such a list as Consul's,
+//! but Consul does not require that field. A bare list without it could also have been cut out of a file in
+//! one of the other two formats. [`ConsulEvidence`] decides whether the list is read as Consul's.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -71,11 +72,13 @@ type Fields = Map<String, Value>;
 /// not decode to text.
 #[derive(Default)]
 struct ConsulEvidence {
+    /// Whether an entry has a field that only Consul writes.
     has_own_field: bool,
+    /// Whether an entry has a key that is not valid base64.
     has_plain_key: bool,
-    /// The first line whose key is base64-encoded text, and the first line whose value does not decode to
-    /// text.
+    /// The first line whose key is base64-encoded text.
     encoded_key: Option<u64>,
+    /// The first line whose value does not decode to text.
     binary_value: Option<u64>,
 }
 
@@ -243,8 +246,8 @@ fn entry(fields: &Fields, format: Format, line: u64, info: &mut FileInfo) -> Res
     Ok(Entry { key, value, lease, is_lock, line })
 }
 
-/// Reads an integer field, which is 0 if it is absent. The JSON gateway quotes long numbers, and some tools
-/// give them an exponent.
+/// Reads an integer field, which is 0 if it is absent. etcd's JSON gateway writes 64-bit numbers as strings,
+/// and some tools write them as floats with an exponent.
 fn integer(field: Option<&Value>) -> Option<i128> {
     match field {
         None | Some(Value::Null) => Some(0),
@@ -256,11 +259,13 @@ fn integer(field: Option<&Value>) -> Option<i128> {
 /// Whether the number `found` in a file equals `exact`, or is `exact` as rounded by a tool such as jq, which
 /// prints a float with 14 digits or more.
 fn is_rounded_from(found: i128, exact: i128) -> bool {
+    // A rounded number either ends in a decimal zero, or is exactly the value of a float.
     let may_be_rounded = found % 10 == 0 || found as f64 as i128 == found;
     found == exact || may_be_rounded && found.abs_diff(exact) <= exact.unsigned_abs() / 10_u128.pow(13)
 }
 
-/// Whether `key` is the key of a lock whose name ends with this lease ID. The ID in the file may be rounded.
+/// Whether `key` is the key of a lock, and its last path segment is `lease` in hexadecimal. `lease` comes
+/// from the file, where it may be rounded.
 fn names_lease(key: &[u8], lease: i64) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().and_then(|name| str::from_utf8(name).ok());
     let named = name.and_then(|name| i64::from_str_radix(name, 16).ok());
@@ -284,7 +289,7 @@ fn decoded(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
     bytes.transpose().map_err(|_| format!("the field {name:?} is not base64"))
 }
 
-/// A field that is either text, or base64 under another name.
+/// Reads a value that is given either as text in the field `plain`, or as base64 in the field `encoded`.
 fn either(fields: &Fields, [plain, encoded]: [&str; 2]) -> Result<Option<Bytes>, String> {
     match (text(fields, plain)?, decoded(fields, encoded)?) {
         (Some(_), Some(_)) => {

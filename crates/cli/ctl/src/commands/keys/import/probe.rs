@@ -29,13 +29,14 @@ pub(super) struct Found {
     pub(super) lease: i64,
 }
 
-/// Sends these requests for the keys of the file `source`.
+/// Sends the reads and the checks for the keys of the file `source`.
 pub(super) struct Probe<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) source: &'a Source,
     /// The most keys in a request.
     pub(super) batch: usize,
-    /// Whether the user may be allowed to read all keys.
+    /// Whether the user is assumed to have the permission to read all keys. Only then is a single range
+    /// request tried first, in `is_vacant`.
     pub(super) may_read_all: bool,
 }
 
@@ -87,9 +88,10 @@ impl Probe<'_> {
 
     /// Fails unless the members accept a request as large as the one that writes this key.
     pub(super) async fn check_size(&self, entry: &Entry, real: TxnRequest) -> Result<(), Failure> {
-        // The real transaction has a comparison, a write (`success`) and a read (`failure`). The test request
-        // puts the write into the branch that never runs. It has the read twice, instead of a read and the
-        // comparison, so that it is about as large.
+        // `real`, the transaction that will write the key, has a comparison, a write (`success`) and a read
+        // (`failure`). The test request has the write in the branch that never runs, and no comparison. A
+        // second copy of the read makes up for the comparison's bytes, so that both requests are about
+        // equally large.
         let request = |_: &[Entry]| TxnRequest {
             success: vec![real.failure.clone(); 2].concat(),
             ..never_run(real.success.clone())
@@ -120,7 +122,8 @@ impl Probe<'_> {
     }
 
     /// Sends the request for as many of the first keys as the members accept, and returns their number with
-    /// the responses.
+    /// the responses. `in_flight` is the number of concurrent requests, and `verb` names the permission in an
+    /// error message.
     async fn send_first(
         &self,
         in_flight: usize,

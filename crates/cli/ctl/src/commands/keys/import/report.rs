@@ -1,14 +1,16 @@
 //! What `import` prints about its keys.
 //!
-//! The actions are shared with `undo`. In an import, `PutBack` creates a key, `AlreadyDone` means that it is
-//! unchanged, and `Expired` skips a key that had a lease in the file.
+//! The actions are shared with `undo`. In an import, `PutBack` creates a key, `AlreadyDone` means that a key
+//! needs no change, `Expired` skips a key that had a lease in the imported file, and `Spared` skips
+//! Kubernetes' compaction counter.
 
 use super::Decision;
 use crate::base::human;
 use crate::base::output::Printer;
 use crate::writing::plan::Action;
 
-/// The actions that skip a key of the file, each with its reason and the advice.
+/// The actions that skip a key of the file although the user can get that key imported. Each row has the
+/// action, the reason, and the advice on how to import such keys.
 const SHORTFALLS: [(Action, &str, &str); 4] = [
     (
         Action::Expired,
@@ -49,6 +51,8 @@ pub(super) fn count(decisions: &[Decision], action: Action) -> usize {
     decisions.iter().filter(|decision| decision.action == action).count()
 }
 
+/// The line that counts the created, changed and unchanged keys. Unless `is_written`, it says what would be
+/// done.
 pub(super) fn summary(decisions: &[Decision], is_written: bool) -> String {
     let [created, changed, same] = [Action::PutBack, Action::Change, Action::AlreadyDone]
         .map(|action| human::number(count(decisions, action) as i64));
@@ -56,7 +60,7 @@ pub(super) fn summary(decisions: &[Decision], is_written: bool) -> String {
     format!("{created} {mood}created, {changed} {mood}changed, {same} unchanged.\n")
 }
 
-/// Describes the keys that are not imported. Returns `None` if there are none.
+/// Describes the keys that are skipped by one of the [`SHORTFALLS`]. Returns `None` if there are none.
 pub(super) fn shortfall(decisions: &[Decision]) -> Option<String> {
     let part = |(action, why, advice): (Action, &str, &str)| match count(decisions, action) {
         0 => None,

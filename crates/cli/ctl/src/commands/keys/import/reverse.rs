@@ -24,7 +24,8 @@ pub(super) struct Reverse {
 }
 
 impl Reverse {
-    /// Adds the steps of the request that has created a revision.
+    /// Records one request of the import: the `steps` that it has written, and the `revision` that it has
+    /// created.
     pub(super) fn add(&mut self, revision: i64, steps: &[Step]) {
         self.revisions.add(revision..=revision);
         for step in steps.iter().filter(|step| step.action.writes()) {
@@ -54,20 +55,22 @@ impl Reverse {
                  the import: {export}\n"
             );
         }
-        // Revisions that changed nothing in the folder are added to the set, which keeps `--only` short.
+        // A gap is a range of other clients' revisions between those of the import. A gap that changed
+        // nothing in the folder is added to `self.revisions`, which keeps the list in `--only` short.
         for gap in self.revisions.gaps(span.clone()).into_iter().filter(|_| sum.is_ok()) {
             let changes = checksum(cluster, &prefix, gap.start() - 1, *gap.end()).await;
             if changes.is_ok_and(|changes| changes == PlanSum::default()) {
                 self.revisions.add(gap);
             }
         }
-        // A remaining gap is another client's revision. `--only` then limits the undo to the import's own
-        // revisions.
+        // In a remaining gap, another client may have written to the folder. `--only` then limits the undo to
+        // the import's own revisions.
         let has_gaps = !self.revisions.gaps(span).is_empty();
         let mut flags = Vec::from_iter(self.revisions.flag("only").filter(|_| has_gaps));
         flags.extend(self.has_leases.then(|| "--include-leased".to_owned()));
-        // Without a checksum, the command could run on a cluster with another history. It then lacks `--yes`,
-        // and shows its plan first.
+        // `plan` is the checksum for `--plan`. Without it, the undo could not notice a cluster with another
+        // history. So the printed command then lacks `--yes` (`is_confirmed`), and asks before it writes. A
+        // command that is printed to a terminal lacks `--yes` too.
         let plan = sum.ok().map(|sum| sum.value());
         let is_confirmed = plan.is_some() && !tty::stdout().is_terminal();
         let keys = Keys::Prefix(prefix.to_vec());

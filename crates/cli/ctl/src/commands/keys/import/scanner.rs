@@ -30,7 +30,7 @@ pub(super) struct Scanner<'a> {
     text: Vec<u8>,
     /// The position of the next byte in `text`.
     at: usize,
-    /// The buffer for the text of one value.
+    /// The buffer for the text of one item, which is reused for the next one.
     item: Vec<u8>,
     pub(super) line: u64,
 }
@@ -165,7 +165,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// The state of the search for the end of a JSON value.
+/// Finds how far a JSON value extends. It holds the state of that search between two chunks.
 #[derive(Default)]
 struct Extent {
     depth: usize,
@@ -178,7 +178,8 @@ struct Extent {
 }
 
 impl Extent {
-    /// How many of these bytes belong to the value.
+    /// Continues the search with the next `bytes` of the file, and returns how many of them belong to the
+    /// value.
     fn measure(&mut self, bytes: &[u8]) -> usize {
         let mut length = 0;
         while length < bytes.len() && !self.is_complete {

@@ -20,9 +20,10 @@ use crate::commands::keys::meter::Meter;
 
 /// A copy below this size stays in memory, and needs no writable directory.
 const MAX_BYTES_IN_MEMORY: usize = 16 << 20;
-/// The most keys and bytes in a part, which is what is processed at a time. The number of keys is a multiple
-/// of 127, the number of keys in a request with the default `--max-txn-ops`.
+/// The most keys in a *part*, a group of keys that are processed together. It is a multiple of 127, the
+/// number of keys in a request with the default `--max-txn-ops`.
 const PART_KEYS: usize = 32 * 127;
+/// A part ends once it has this many bytes.
 const PART_BYTES: u64 = 4 << 20;
 /// The bytes of the copy that are written or read at once, and that share an allocation.
 const BLOCK: usize = 64 << 10;
@@ -58,11 +59,12 @@ fn ends_in_name(prefix: &[u8]) -> bool {
     prefix.last().is_some_and(|last| !last.is_ascii_punctuation())
 }
 
-/// The new name of the key that consists of `from` and `rest`, with `to` instead of `from`. Exactly one
-/// separator is put between the two parts.
+/// The new name of the key that consists of `from` and `rest`, with `to` instead of `from`. Two special cases
+/// avoid a missing or a doubled separator between `to` and `rest`.
 fn moved_key(from: &[u8], to: &[u8], rest: &[u8]) -> Vec<u8> {
     match rest.first().filter(is_separator) {
-        // Consul's keys have no leading slash, so one is inserted after the new prefix.
+        // `to` is put before the whole key, and neither has a separator where they meet, so a slash is
+        // inserted. Keys from Consul, for example, have no leading slash.
         None if from.is_empty() && ends_in_name(to) => [to, b"/", rest].concat(),
         // `/staging/` in place of `/prod` would double the slash.
         Some(first) if to.last() == Some(first) && from.last() != Some(first) => [to, &rest[1..]].concat(),
@@ -155,7 +157,8 @@ impl Source {
         info.notes.iter().for_each(|note| eprintln!("Note: {note}."));
         let copy = RefCell::new(copy.into_inner().map_err(|error| copy_error(error.error()))?);
         // Two keys that differ only in a separator after the old prefix, as `a` and `/a` do, can get the same
-        // new name.
+        // new name. That is impossible if all keys share the byte after the old prefix, or if both prefixes
+        // end with the same separator.
         let keeps_separator = from.last().filter(is_separator).is_some_and(|last| to.last() == Some(last));
         let can_collide = common.len() <= from.len() && !keeps_separator;
         let moved = (!to.is_empty()).then_some((from, to));

@@ -1,5 +1,5 @@
-//! Finds the restored Services whose cluster IP or node port has since been given to another Service.
-//! Kubernetes never repairs such a conflict.
+//! Finds the Services that an undo would restore although their *address* (a cluster IP or a node port) has
+//! since been given to another Service. Kubernetes never repairs such a conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,8 @@ const TAKEN_ADVICE: &str =
 const ENCRYPTED_ADVICE: &str = "Skip this Service with --exclude and create it again. Or add --force, and check for \
                       duplicate addresses in `kubectl get services -A`.";
 
-/// Adds a blocker to `found` for each Service among `objects` whose address is or may be in use.
+/// Adds a blocker, which is a reason to refuse the undo, to `found` for each Service among `objects` whose
+/// address is or may be in use. `objects` are the Kubernetes objects that the plan writes.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
@@ -31,13 +32,15 @@ pub(super) async fn find(
     if by_folder.is_empty() {
         return Ok(());
     }
-    // Services that the undo returns to the wanted state are not compared, because they had no conflict in
-    // that state.
+    // `undone` has the keys that will be in their state of `--to` after the undo. Services among these keys
+    // are not compared with each other, because they had no conflict at that revision.
     let undone = undo.steps.iter().filter(|step| step.action.writes() || step.action == Action::AlreadyDone);
     let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();
     for (folder, services) in by_folder {
+        // For each address, the name of the Service that has it now.
         let mut holders = BTreeMap::new();
-        // The name of any Service that was written after `--to`, and of any such Service that is encrypted.
+        // `later` names one Service that may have been written after `--to`. `later_encrypted` names one such
+        // Service whose value is encrypted.
         let mut later = None;
         let mut later_encrypted = None;
         scan(undo.cluster, &folder, |other| {
@@ -51,9 +54,11 @@ pub(super) async fn find(
                     later = Some(name);
                 }
             }
+            // The scan continues with the next key.
             true
         })
         .await?;
+        // `wanted` is the version of the Service that the undo restores.
         for Object { wanted, .. } in services {
             for address in service_addresses(&wanted.value) {
                 if let Some(holder) = holders.get(&address) {

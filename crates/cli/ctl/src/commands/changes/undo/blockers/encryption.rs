@@ -3,10 +3,11 @@
 //!
 //! The API server's encryption configuration is not in the store. But a rotation rewrites all objects before
 //! it drops an encryption key. So an encryption key counts as dropped if no existing object of the kind uses
-//! it, and one was written later with another key. If the kind has no objects, the key counts as dropped if a
-//! later object of any kind uses another key. That other kinds still use the same key proves nothing, because
-//! each kind can have its own list of keys. Plain text counts as a key, because the provider `identity` can
-//! be dropped too.
+//! it, and an object of that kind was written with another encryption key after the restored version. If the
+//! kind has no objects, the encryption key counts as dropped if a later object of any kind uses another one.
+//! Objects of other kinds that still use the same encryption key are ignored, because each kind can have its
+//! own list of encryption keys. Storing plain text counts as one more encryption key, because its provider,
+//! `identity`, can be dropped too.
 
 use std::collections::BTreeMap;
 
@@ -26,18 +27,22 @@ const ADVICE: &str = "An API server without that encryption key or provider cann
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Usage {
     NoObjects,
-    /// No object uses the key. Has the revision of the newest object.
+    /// There are objects, but none uses the encryption key. The field is the `mod_revision` of the newest of
+    /// them.
     Unused(i64),
     Used,
 }
 
-/// Adds a blocker to `found` for each of `objects` whose encryption key seems to be dropped.
+/// Adds a blocker (a reason to write the plan only with `--force`) to `found` for each of `objects` whose
+/// encryption key seems to be dropped.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
     found: &mut Blockers,
 ) -> Result<(), Failure> {
+    // The results of `read_usage`, by prefix and encryption key.
     let mut known = BTreeMap::new();
+    // `wanted` is the version of the object that the undo restores.
     for Object { wanted, path, .. } in objects.iter().filter(|one| roots::is_object(&one.wanted.value)) {
         let key = encryption_key(&wanted.value);
         let mut usage = Usage::NoObjects;

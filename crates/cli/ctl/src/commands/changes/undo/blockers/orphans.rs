@@ -19,7 +19,9 @@ use crate::reading::roots::{self, Versions as _};
 const OWNER_ADVICE: &str =
     "Undo the deletion of its owner too: use --namespace with a --to from before the owner was deleted.";
 
-/// Adds a blocker to `found` for each restored object whose container or owners stay deleted.
+/// Adds a blocker to `found` for each restored object whose container or owners stay deleted. A *blocker* is
+/// a reason why Kubernetes could not use a restored object. An object's field `wanted` is the version that
+/// the undo writes.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
@@ -68,6 +70,7 @@ fn deleted_again_reason(key: &[u8]) -> String {
 /// Returns the reason why a container cannot hold objects now: it is deleted, or being deleted.
 async fn unusable_reason(undo: &Undo<'_>, container: &Container) -> Result<Option<String>, Failure> {
     let key = container.key();
+    // The 0 means no upper bound on the revision.
     let is_deleted = match undo.cluster.newest(&key, 0).await? {
         Some(newest) if !newest.deleted => {
             let deletion =
@@ -77,7 +80,8 @@ async fn unusable_reason(undo: &Undo<'_>, container: &Container) -> Result<Optio
         }
         Some(_) => true,
         // The cluster has no version of the container. An undo from a backup can reach back further than the
-        // cluster's history, so the deletion may be compacted.
+        // cluster's history, so the container's deletion may be compacted. Such an undo therefore counts the
+        // container as deleted, provided that its root is an API server's prefix in the cluster.
         None => undo.backup.is_some() && roots::is_root(undo.cluster, &container.root).await?,
     };
     Ok(is_deleted.then(|| format!("its {} is deleted, and this undo does not restore it", title(container))))

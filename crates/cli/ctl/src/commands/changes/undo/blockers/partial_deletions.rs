@@ -17,15 +17,17 @@ const MAY_BE_MARKED: &str = "is encrypted, and may have been marked for deletion
 const EARLIER_ADVICE: &str = "Kubernetes deletes a marked object again. Run the undo with a --to before that \
                        revision, and without --seen and --plan.";
 
-/// Adds a blocker to `found` for each of `objects` whose deletion the plan undoes only in part.
+/// Adds a *blocker*, a reason to refuse the plan, to `found` for each of `objects` whose deletion the plan
+/// undoes only in part. An object's `wanted` is the version that the plan restores.
 pub(super) async fn find(
     undo: &Undo<'_>,
     objects: &[Object<'_>],
     found: &mut Blockers,
 ) -> Result<(), Failure> {
-    // The containers that the plan restores. `undo.stopped` has the terminating ones that it makes active
-    // again, and a step `revives` a key that was deleted.
+    // The containers that the plan restores, which are of two kinds. Those in `undo.stopped` are terminating,
+    // and the plan makes them active again. The others are already deleted, and their step has `revives` set.
     let mut containers = undo.stopped.clone();
+    // The other deleted objects that come back, if they are encrypted, so that their mark cannot be read.
     let mut encrypted = Vec::new();
     for object in objects {
         let Some(container) = undo.scope.container_at(object.wanted) else {
@@ -54,8 +56,8 @@ pub(super) async fn find(
         }
     }
     for (end, wanted) in by_deletion_revision {
-        // Kubernetes deletes one key per revision. A deletion of several keys bypassed it, and so followed no
-        // mark.
+        // Kubernetes deletes one key per revision. So a revision that deleted several keys (`is_bulk`) did
+        // not come from Kubernetes, and no mark preceded it.
         if !undo.history().is_bulk(end).await? {
             found.add(
                 &wanted.key,
@@ -75,6 +77,8 @@ async fn incomplete_reason(
     wanted: &KeyValue,
 ) -> Result<Option<String>, Failure> {
     if deletion_start::is_terminating(&wanted.value) {
+        // The version to restore is marked. That is accepted if the operator names its key with
+        // `--overwrite`.
         return Ok((!undo.overwritten.contains(&wanted.key)).then(|| "stays marked for deletion".to_owned()));
     }
     let scope = &undo.scope;
@@ -86,11 +90,12 @@ async fn incomplete_reason(
         Deletion::Began(revision) if !is_encrypted(&wanted.value) => revision - 1,
         _ => return Ok(Some(MAY_BE_MARKED.to_owned())),
     };
-    let listed = |key: &Bytes| undo.steps.binary_search_by(|step| step.key.cmp(key)).is_ok();
+    let is_planned = |key: &Bytes| undo.steps.binary_search_by(|step| step.key.cmp(key)).is_ok();
     let mut missing = undo.history().lost(container, intact_revision, undo.current).await?;
     missing.retain(|pair| {
+        // An undo leaves Kubernetes' Leases and Events alone by default, so they do not count as missing.
         let is_spared = scope.path(pair).is_some_and(|path| path.is_lease() || path.is_event());
-        !is_spared && scope.contains(&pair.key) && !listed(&pair.key)
+        !is_spared && scope.contains(&pair.key) && !is_planned(&pair.key)
     });
     let count = human::count(missing.len(), "object", "objects");
     Ok(missing.first().map(|one| {
