@@ -36,9 +36,9 @@ impl Visit for Line {
 impl Subscriber for Log {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= tracing::Level::INFO
-            && ["server", "service", "duties", "grpc", "ports"]
+            && ["server", "service", "controllers", "grpc", "transport"]
                 .iter()
-                .any(|room| metadata.target().starts_with(room))
+                .any(|name| metadata.target().starts_with(name))
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
