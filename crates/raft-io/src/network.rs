@@ -197,7 +197,9 @@ impl Shared {
         let mut connection = None;
         let mut pause = PAUSE;
         while let Ok(message) = waiting.recv() {
-            let snapshot = matches!(message.body, Body::Snapshot(_));
+            // The messages that are already queued are sent with the same flush.
+            let batch: Vec<Message> =
+                std::iter::once(message).chain(waiting.try_iter().take(MAX_QUEUED)).collect();
             if connection.is_none() {
                 let connected = self.connect(to, address);
                 // After a refusal the pause is longer, since the operator has to correct the configuration
@@ -208,17 +210,14 @@ impl Shared {
                 connection = connected.ok();
             }
             let sent = connection.as_mut().is_some_and(|stream| {
-                // The messages that are already queued are sent with the same flush.
-                let more = waiting.try_iter().take(MAX_QUEUED);
-                std::iter::once(message).chain(more).try_for_each(|message| write(stream, &message)).is_ok()
-                    && stream.flush().is_ok()
+                batch.iter().try_for_each(|message| write(stream, message)).is_ok() && stream.flush().is_ok()
             });
             if !sent {
                 connection = None;
                 thread::sleep(pause);
-                let lost =
-                    waiting.try_iter().filter(|message| matches!(message.body, Body::Snapshot(_))).count();
-                (self.on_event)(Event::Lost { to, snapshot: snapshot || lost > 0 });
+                let lost = batch.into_iter().chain(waiting.try_iter());
+                let snapshots = lost.filter(|message| matches!(message.body, Body::Snapshot(_))).count();
+                (self.on_event)(Event::Lost { to, snapshot: snapshots > 0 });
             }
         }
     }

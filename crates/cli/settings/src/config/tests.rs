@@ -94,7 +94,8 @@ fn show(note: &Note) -> String {
 fn difference(default: &str, config: &str) -> String {
     let fields = |text: &str| -> Vec<String> {
         let mut fields: Vec<String> = Vec::new();
-        let (_, rest) = text.split_once("\n    member: Config {\n        duties: ControllerSettings {\n").unwrap();
+        let (_, rest) =
+            text.split_once("\n    member: Config {\n        duties: ControllerSettings {\n").unwrap();
         let (duties, rest) = rest.split_once("\n        },\n").unwrap();
         let duties = duties.lines().map(|line| line.strip_prefix("        ").unwrap());
         let (member, rest) = rest.split_once("\n    },\n").unwrap();
