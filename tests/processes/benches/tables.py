@@ -226,7 +226,9 @@ def turns(names: list[str], rounds: int) -> Iterator[str]:
         yield from reversed(names) if number % 2 else names
 
 
-def compare(rivals: list[str], flags: list[str], measures: tuple[Measure, ...], options: argparse.Namespace, name: str) -> list[Result]:
+def compare(
+    rivals: list[str], flags: list[str], measures: tuple[Measure, ...], options: argparse.Namespace, name: str
+) -> list[Result]:
     if "t4" in rivals:
         flags = [*flags, f"--t4={options.t4 or run(ROOT / 'scripts/install/t4').strip()}"]
     report = drive(options, "compare", f"--rows={name}", f"--rounds={options.rounds}", "--json=-", *flags)
