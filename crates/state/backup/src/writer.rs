@@ -179,6 +179,9 @@ struct TermState {
     full_at: i64,
     /// The time from which an extra full backup may shorten restores.
     extras_from: Duration,
+    /// Whether the next full backup replaces an extra one that was lost. It is then extra too, or else the
+    /// retention would delete a regular backup for it.
+    replaces_extra: bool,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
     pruning: PruneSchedule,
@@ -619,6 +622,7 @@ impl<S: Source> Writer<'_, S> {
                 error = defect,
                 "the newest backup cannot be restored; writing a new full backup"
             );
+            self.term_state.replaces_extra = session.manifest.as_ref().is_some_and(|lost| lost.full.is_extra);
             session.give_up_manifest(self.term_state.ranges.last().map_or(0, |(_, end)| end.revision));
             state.published = None;
         }
@@ -721,6 +725,7 @@ impl<S: Source> Writer<'_, S> {
                 if !full.is_extra {
                     self.term_state.full_at = full.time;
                 }
+                self.term_state.replaces_extra = false;
                 self.term_state.has_new_full = true;
                 self.term_state.is_recorded = false;
                 if let Some(session) = &mut self.term_state.session {
@@ -751,7 +756,7 @@ impl<S: Source> Writer<'_, S> {
         let term = self.term_state.term.unwrap_or_default();
         let is_extra = match urgency {
             Urgency::Requested | Urgency::Scheduled => false,
-            Urgency::Needed => self.is_full_suspect(),
+            Urgency::Needed => self.term_state.replaces_extra || self.is_full_suspect(),
             Urgency::Optional => true,
         };
         let upload = async move {

@@ -286,6 +286,24 @@ fn extra_full_backups_wait_for_an_upgrade_and_are_not_retried() {
 }
 
 #[test]
+fn the_replacement_of_a_lost_extra_backup_displaces_no_regular_one() {
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan = Plan { schedule: Schedule::Every(86_400), retention: "1".parse().ok(), ..plan() };
+        (0..3).for_each(|member| scene.cluster.record_flags(member, &scene.archive, &scene.plan));
+        let _process = scene.lead(0);
+        scene.overwrite_for(300).await;
+        scene.run_for(120).await;
+        let before = scene.bucket.names("full").await;
+        let [regular, .., extra] = &before[..] else { panic!("no extra backup: {before:?}") };
+        scene.bucket.damage(extra, Damage::Delete).await;
+        scene.run_for(1_200).await;
+        let after = scene.bucket.names("full").await;
+        assert!(after.contains(regular) && after.last() > Some(extra), "{before:?} {after:?}");
+    });
+}
+
+#[test]
 fn a_diverged_member_causes_exactly_one_extra_full_backup() {
     for changes_leader in [false, true] {
         simulate(async || {
