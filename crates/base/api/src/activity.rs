@@ -154,6 +154,8 @@ impl RequestGroup {
 impl LinkActivity {
     fn add(&mut self, other: &LinkActivity) {
         self.probes += other.probes;
+        // A *slow* probe lasted 20 ms or longer. A *late* one lasted much longer than those before it, as
+        // after a lost packet. A probe can be both.
         self.slow_probes += other.slow_probes;
         self.slow_seconds += other.slow_seconds;
         self.late_probes += other.late_probes;

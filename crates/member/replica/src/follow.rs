@@ -8,7 +8,9 @@
 //!
 //! A [`Series`] stores a *note* with each request, and returns it with the response. Its future
 //! `room(condition)` completes when another request may be sent, and never if the condition is false. Its
-//! requests overlap only after `address` has named the process that must serve them.
+//! requests overlap only after `address` has named the process that must serve them. The second argument of
+//! `Series::new` is the memory for the data that they fetch. It is 0 for read indexes and writes, which fetch
+//! no entries.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -88,7 +90,8 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
 /// Marks this replica's history as abandoned if a source has continued with another history. It is called
 /// only once all sources have failed, since a single such source may be an old copy of the cluster that was
 /// started by mistake. `state.disowned` is set once such a source has refused this replica, and describes
-/// that refusal.
+/// that refusal. The mark is set in `state.learned`, the knowledge about sources and other replicas that is
+/// kept across restarts.
 fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
     let mut state = upstream.state.lock();
     if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
@@ -280,13 +283,15 @@ async fn catch_up(
     succession: Option<Succession>,
 ) -> Result<(), Error> {
     if upstream.state.lock().diverged.contains(url) {
+        // `CHOICE` tells the operator how to keep this replica's data, or to discard it and follow the
+        // source.
         let text = format!(
             "was found earlier to have a different history than this replica. {}",
             crate::source::CHOICE
         );
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
-    // The source is marked as in use, so that renewals and writes are forwarded during the transfer.
+    // The source is marked as in use, so that lease renewals and writes are forwarded during the transfer.
     upstream.state.lock().source = None;
     use_source(upstream, url);
     let last = upstream.position().index;
@@ -466,6 +471,7 @@ async fn probe(host: &impl ReplicaHost, upstream: &Upstream) {
             continue;
         };
         host.feed().wait_for(index).await;
+        // Records the start and the duration of the read. All that was committed at its start is now applied.
         upstream.state.lock().current_at = Some((began, host.now() - began));
         publish(host, upstream);
         host.sleep((began + upstream.probe_interval()).saturating_sub(host.now())).await;

@@ -78,8 +78,8 @@ pub struct Request {
     /// means that the receiver must not pass the request on.
     #[prost(uint32, tag = "5")]
     pub hops: u32,
-    /// Announces that a replica is about to be promoted without a fence, and has that replica's name. Set
-    /// only in a request without a `call`.
+    /// Announces that a replica is about to be promoted without a fence, as in a failover. The value is that
+    /// replica's name. Set only in a request without a `call`.
     #[prost(string, optional, tag = "6")]
     pub promoted: Option<String>,
     /// With a request for a snapshot: the report of the replica.
@@ -168,7 +168,8 @@ pub enum Call {
     /// The IDs of the members, if all of them would honour a fence.
     #[prost(message, tag = "16")]
     CheckMembers(()),
-    /// The hash of a majority of the voters, taken at most this many milliseconds ago.
+    /// Requests the hash of the store on which a majority of the voters agrees. The value is the hash's
+    /// maximum age, in milliseconds.
     #[prost(uint64, tag = "17")]
     Hash(u64),
     /// A member's check of the replica at this peer URL, before its promotion.
@@ -234,8 +235,8 @@ pub struct NextPiece {
     /// The bytes that the replica wants at a time; 0 leaves that to the source.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Whether the replica accepts snapshots in Cairn's own format. Always true, since a source of release
-    /// 0.8.0 refuses a replica that leaves it out.
+    /// Whether the replica accepts snapshots in Cairn's own format, a sequence of key-value *pairs*. Always
+    /// true, since a source of release 0.8.0 refuses a replica that leaves it out.
     #[prost(bool, tag = "4")]
     pub accepts_pairs: bool,
 }

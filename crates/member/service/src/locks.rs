@@ -17,6 +17,8 @@ use bytes::Bytes;
 
 use crate::watches::HubStream;
 use crate::{Call, Error, ServiceHost, flow};
+// A *place* is a client's key in the queue of a lock. `Places` tracks those of this member's calls, so that
+// the key of a canceled call can be deleted.
 pub(crate) use places::Places;
 use queue::LockWaiter;
 use session::Session;

@@ -262,6 +262,8 @@ impl Machine {
     fn apply_request(&mut self, entry: &Entry, now: Duration) -> Result<Applied, Failure> {
         let request = command::read(&entry.data).map_err(|what| not_understood(entry, what))?;
         let id = request.id;
+        // `op` is the command's kind, as labeled in etcd's metrics. It is unrelated to the table changes in
+        // `ops`.
         let op = request.command.op();
         let applied = self.execute(request, now)?;
         self.last_request = Some(id);
@@ -352,6 +354,7 @@ pub enum UnsupportedEntry {
 pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), UnsupportedEntry> {
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => Ok(()),
+        // `fits_etcd` refuses the name of a new user or role if it is too long for etcd's database.
         EntryKind::Normal => command::read(&entry.data)
             .and_then(|request| request.command.fits_etcd())
             .map_err(UnsupportedEntry::Request),

@@ -5,6 +5,9 @@
 //! a protected timeline wait instead of starting empty. If they cannot see the backups, as on a share that is
 //! not mounted, they do start empty. Their new timeline later records the protected timelines as *left out*
 //! (`unrestored`), and a restore then needs `--timeline`.
+//!
+//! In a [`Timeline`], `end` is the catalog entry of the newest manifest, and `newest()` is that manifest.
+//! `last()` is the last saved state, which may be later than that manifest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +45,9 @@ impl Timeline {
 
     /// The timelines whose data this one has left out by accident, and that no operator has retired since.
     pub(crate) fn left_out<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        // `unrestored` has IDs as they appear in the names of manifests (`end.name.timeline`). That equals
+        // `id` except after a fork: the branches share the ID in the name, and each has its last writer as
+        // its `id`.
         let is_named = |other: &&Timeline| self.newest().unrestored.contains(&other.end.name.timeline);
         timelines.iter().filter(is_named).filter(|other| !other.is_retired).collect()
     }
@@ -52,7 +58,8 @@ impl Catalog {
     pub(crate) fn protected_timelines<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
         // A timeline with keys that is not retired is protected in three cases: it is latest, it was left out
         // by a timeline that no later one has replaced (`heads`), or it is the newest timeline with keys.
-        // `ids` collects the last two cases.
+        // `ids` collects the last two cases. `is_followed` is true if a later timeline has replaced this one.
+        // A head is latest unless it is retired.
         let heads = timelines.iter().filter(|one| !self.is_followed(&one.end));
         let mut ids =
             BTreeSet::<Id>::from_iter(heads.flat_map(|one| one.left_out(timelines)).map(|one| one.id));
@@ -83,6 +90,8 @@ pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wa
         recovery_kind: RecoveryKind::Restore,
         surviving: if left_out.is_empty() { Surviving::Nothing } else { Surviving::State },
         is_explicit: wanted != Until::Newest.into() || is_planted(Fault::RestoresEmptyStart),
+        // These say whether the chosen state is known to have every acknowledged write, and whether its
+        // cluster refuses writes in favor of another. Neither affects the decision for a restore.
         has_every_write: false,
         is_fenced: false,
     };

@@ -13,12 +13,13 @@
 //!   name has FULL = e.last   full 100           e f      a segment, which the next round replaces
 //! ```
 //!
-//! A leader publishes a *whole* manifest, which omits nothing, on three occasions: after it has read all
-//! manifests, before the next full backup, and when it stops. The whole manifest replaces the segments, so
-//! only the newest backup has any.
+//! A leader publishes a *whole* manifest, which omits nothing, on three occasions: in a round that has
+//! scanned the bucket and read its manifests, before the next full backup, and when it stops. The whole
+//! manifest replaces the segments, so only the newest backup has any.
 //!
 //! The first sealed manifest has `FULL` = 101 and not 100, the index of the full backup, because a leader of
-//! release 0.4 or earlier may delete a manifest whose name has that index.
+//! release 0.4 or earlier mistakes segments for ordinary manifests. It may therefore delete the manifest with
+//! `FULL` = 100, although the segments would need its list.
 
 use std::sync::Arc;
 

@@ -18,7 +18,7 @@ pub(crate) const UNMERGED_SAMPLES: usize = KEPT / 2;
 const THINNED: usize = 95_000;
 
 /// The largest uncertainty, in seconds, with which a time still counts as known to about a minute. It is an
-/// upper bound of the seconds that a merged sample of the first tier covers.
+/// upper bound of [`Sample::uncertainty`] for a merged sample of the first tier.
 pub(crate) const ABOUT_A_MINUTE: i64 = 120;
 
 /// The state that was current at a queried time.
@@ -55,6 +55,7 @@ impl Map {
         self.present = present;
         let mut recent = recent.into_iter();
         if let Some(last) = self.samples.last_mut() {
+            // The "last note" in the panic message is that first sample, which the recorder has kept.
             last.moment = recent.next().expect("the recorder keeps the last note").moment;
         }
         for sample in recent {
@@ -126,6 +127,8 @@ impl Map {
             let is_thinned = self.samples.get(at + 1).is_some_and(|next| next.is_merged);
             for span in self.spans_of(at) {
                 if span.is_inferred {
+                    // `admits` checks that the span is in the past, and fits between the observed states
+                    // before and after it. A span that only results from a jump of the clock does not fit.
                     inferred = inferred.or((span.contains(time) && history.admits(span)).then_some(found));
                 } else if span.contains(time) {
                     return Ok(found);
@@ -158,8 +161,8 @@ impl Map {
         // The analysis of the clock is cached, because a caller queries many revisions in a row.
         let cached = self.history.take().filter(|(at, _)| *at == now);
         let history = cached.map_or_else(|| self.clock_history(), |(_, known)| known);
-        // The sample's time is accurate enough if the sample covers little time, or ends at this very
-        // revision.
+        // The sample's entries were written between its `since` and its timestamp. The timestamp is accurate
+        // enough if that interval is short, or if `revision` is the sample's own, the last one written in it.
         let is_near = sample.uncertainty() <= ABOUT_A_MINUTE || sample.moment.revision == revision;
         let is_known = sample.is_continuous() && is_near && history.unreliable(sample.moment.time).is_none();
         self.history = Some((now, history));
@@ -185,6 +188,7 @@ impl Map {
     }
 
     fn clock_history(&self) -> ClockHistory {
+        // `clock` is the last reading of the wall clock, if there has been one.
         let Present { current_at, clock, .. } = self.present;
         let mut periods = self.periods.clone();
         // The last sample is included even if it is of the current second, since it may show that the clock

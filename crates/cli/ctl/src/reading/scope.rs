@@ -75,8 +75,9 @@ impl Scope {
         Ok(())
     }
 
-    /// As [`Scope::resolve`], for any source of tenants and versions, such as a backup. Returns a note for
-    /// the user if the prefix was changed.
+    /// As [`Scope::resolve`], but the tenants are given, and `versions` looks up the current and past
+    /// versions of keys, in a cluster or in its backups. Returns a note for the user if the prefix was
+    /// changed.
     pub(crate) async fn locate(
         &mut self,
         call: &Call,
@@ -92,7 +93,8 @@ impl Scope {
         let folder = [self.prefix.strip_suffix(b"/").unwrap_or(&self.prefix), b"/"].concat();
         let root = self.root_above(versions, &folder).await?;
         // A root or a tenant's prefix gets its trailing slash: `--etcd-prefix=/cp1` means /cp1/, and not
-        // /cp10/ too. A printed command, which has `--plan`, keeps its prefix as it is.
+        // /cp10/ too. `--plan` marks a command that Cairn has printed for the user to paste, and has the
+        // checksum of the planned undo. The prefix of such a command is used unchanged.
         let is_root_or_tenant = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
         if is_root_or_tenant && !is_literal && self.prefix != folder {
@@ -132,6 +134,7 @@ impl Scope {
     ) -> Result<Option<&'f [u8]>, Failure> {
         if let Some(selected) = self.container() {
             let key = Container { root: folder.to_vec(), ..selected }.key();
+            // The second argument is the revision before which to search. 0 means no limit.
             if versions.newest(&key, 0).await?.is_some() {
                 return Ok(Some(folder));
             }

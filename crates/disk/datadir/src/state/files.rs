@@ -25,7 +25,7 @@ use crate::{DataDir, Error, Listing, found};
 
 /// Declares the enum of the files and the list `FACTS` together, so that the list cannot miss a file. *Facts*
 /// are the files that make up the [`MemberState`]. *Hints* are the remaining files, which have accessors of
-/// their own.
+/// their own. The public enum [`Fact`] names only those facts that an operator can set or clear by hand.
 macro_rules! state_files {
     (facts: $($fact:ident),*; hints: $($hint:ident),*) => {
         /// A small file in `member`, or beside it.
@@ -67,6 +67,9 @@ impl StateFile {
             Self::MetEtcd => "met-etcd",
             Self::SecretIsDemanded => "secret-is-demanded",
             Self::RevisionTimes => "moments",
+            // Two files have this name. `Repair` is in `member`, and has the repair record while no repair
+            // runs (`idle_repair`). `RepairInProgress` is beside `member`, because a repair replaces that
+            // directory.
             Self::Repair | Self::RepairInProgress => "repair.json",
             Self::Replica => "replica",
             Self::ReplicaCurrentAt => "replica-current-at",
@@ -76,7 +79,11 @@ impl StateFile {
             Self::FormerSources => "former-sources",
             Self::Forced => "forced",
             Self::RaiseRevision => "raise-revision",
+            // `--restore-if-empty` waits for an operator to decide.
             Self::RestoreHeld => "restore-held",
+            // The next two markers show that this directory is not one that an earlier release chose by
+            // misreading the settings: the settings named it at the member's first start, or a restore
+            // created the member.
             Self::NamedBySettings => "named-by-settings",
             Self::NamedByRestore => "named-by-restore",
             Self::RejoinToken => "rejoin-token",
@@ -228,6 +235,8 @@ fn parse_log_id(bytes: &[u8]) -> Option<u64> {
 
 fn parse_outdated(bytes: &[u8]) -> Outdated {
     match bytes {
+        // An empty file means that the directory is an old copy, such as a disk image, of a member's
+        // directory.
         [] => Outdated::OldImage,
         text => Outdated::OtherCluster(String::from_utf8_lossy(text).into_owned()),
     }
@@ -310,7 +319,8 @@ impl MemberState {
     }
 }
 
-/// A fact that an operator can set or clear by hand. Messages name its file with [`DataDir::path_of`].
+/// The subset of the facts in `FACTS` that an operator can set or clear by hand. Messages name its file with
+/// [`DataDir::path_of`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
     /// [`Distrust::outdated`].

@@ -98,7 +98,9 @@ pub struct Applicant {
     pub token: String,
     /// `--restore-if-empty`.
     pub restore_if_empty: bool,
-    /// With `--restore-if-empty`, the reason why this machine cannot confirm that there are no backups.
+    /// With `--restore-if-empty`, this machine's reason against starting an empty cluster: it sees backups,
+    /// cannot read them, or has not read them yet. The first machine of `--join` starts no empty cluster
+    /// while another one objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub objection: Option<String>,
 }

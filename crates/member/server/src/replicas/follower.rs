@@ -65,7 +65,8 @@ pub(crate) struct Follower {
     pub(super) backups: Option<Backups>,
     /// Whether this machine was a member until its cluster handed over.
     pub(crate) was_member: bool,
-    /// The part of the replica's report to its source that [`super::standby::report`] sets.
+    /// The replica's problems, its number of revoked certificates, and whether it is a standby.
+    /// [`super::standby::report`] sets these fields, and `details` adds the rest of the report to the source.
     pub(super) condition: Mutex<Replica>,
     /// Set to stop the replica's thread.
     pub(super) stop: Latch,
@@ -328,11 +329,14 @@ impl ReplicaHost for Member {
         // promotion of this replica that is under way, and that promotion then releases the lock `promoting`.
         follower.incarnation.send_replace(None);
         let _promoting = follower.promoting.lock().await;
+        // `restart` is set if this process must restart to change its role or replace its data. This call
+        // then changes nothing, and never returns.
         if self.replication.restart.is_set() {
             return std::future::pending().await;
         }
-        // The store changes before the WAL does. The stage `Fetched` is recorded first, so that after a crash
-        // between the two changes the next start replaces the WAL.
+        // The store changes before the WAL does. The stage `Fetched` means that the WAL does not belong to
+        // the database yet. Although nothing is fetched here, that stage is recorded first, so that after a
+        // crash between the two changes the next start replaces the WAL.
         flush(self).await.map_err(disk)?;
         change_record(self, |record| record.stage = Stage::Fetched).await.map_err(disk)?;
         let snapshot = Snapshot { meta: succession.meta(), data: apply::to_json(&succession)[..].into() };
@@ -342,6 +346,8 @@ impl ReplicaHost for Member {
         self.drive();
         self.replication.feed.wait_for(index.0).await;
         follower.persist(self, (index, term), Vec::new(), Some(snapshot)).await;
+        // `claim` is set only during a planned promotion of this replica itself, and identifies the fence and
+        // the new incarnation.
         let follow = || change_record(self, |record| record.stage = Stage::Following { claim: None });
         waits::retry(self, Work::ChangeOfRole, Backoff::new(INTERVAL, 10 * INTERVAL), follow).await;
         tracing::info!(
@@ -351,6 +357,7 @@ impl ReplicaHost for Member {
         Ok(())
     }
 
+    /// The memory for entries that are requested from the source and not yet stored.
     fn window_bytes(&self) -> usize {
         admission::Shares::of(self.memory().limit()).log
     }
@@ -371,6 +378,8 @@ impl ReplicaHost for Member {
             engine::set_leadership(self, Leadership { term, leader, leads: false });
         }
         self.leadership.set_stalled(leader == 0);
+        // Refuses requests for keys while this replica's history is known to be abandoned, as after a
+        // failover.
         super::gate_abandoned_keys(self);
         if let Some(obstacle) = super::replica_lag_reason(self).filter(|_| was_current && leader == 0) {
             tracing::warn!("{obstacle}");

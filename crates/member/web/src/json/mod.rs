@@ -171,8 +171,9 @@ impl Json {
             };
             match message.await {
                 Ok(message) => {
-                    // Only a long request reserves memory in the shared pool. That reservation is passed on
-                    // with the call, so that it lasts until the request is executed.
+                    // Only a long request reserves memory in the budget's pool for requests, which all
+                    // connections share. `is_shared` is true for such a reservation. That reservation is
+                    // passed on with the call, so that it lasts until the request is executed.
                     let has_pool_reservation = reservation.lock().is_shared();
                     let memory = has_pool_reservation
                         .then(|| grpc::RequestMemory(std::sync::Arc::clone(&reservation)));
@@ -195,6 +196,7 @@ impl Json {
 /// Parses a JSON response of the gateway to `method` back into its message.
 pub(crate) fn parse_response<M: prost::Message + Default>(method: api::Method, text: &[u8]) -> Option<M> {
     let route = ROUTES.find(method.json_paths().first()?)?;
+    // `kind` is first the descriptor of the service, and then that of the method's response message.
     let kind = route.input.parent_pool().get_service_by_name(method.service())?;
     let kind = kind.methods().find(|one| one.name() == method.name())?.output();
     M::decode(translate::to_protobuf(&kind, text).ok()?).ok()
@@ -260,7 +262,8 @@ impl<'a> Reading<'a> {
         Requests::new(body, self.route.input.clone(), self.limit)
     }
 
-    /// Converts an encoded request back to JSON.
+    /// Returns the JSON text that the gateway's writer produces for `message`, a request of this method in
+    /// protobuf encoding.
     pub(crate) fn written(&self, message: &Bytes) -> Result<Vec<u8>, Status> {
         translate::to_json(protojson::Kind::named(self.route.input.full_name()), message)
     }
