@@ -49,7 +49,7 @@ mod tests {
         for bit in 0..32 {
             let [first, second, length] = [(); 3].map(|()| random.next_u64() as u32);
             for length in [1 << bit, u32::MAX >> bit, (length >> bit).max(1)] {
-                let expected = reference::crc32c_combine(first, second, length as usize);
+                let expected = scalar::crc32c_combine(first, second, length as usize);
                 assert_eq!(concatenate(first, second, length), expected, "{length} bytes");
             }
         }

@@ -188,8 +188,15 @@ pub struct FoundRecord<'a, 't> {
 
 impl<'a> FoundRecord<'a, '_> {
     /// The length of the record in bytes.
+    #[inline]
     pub fn length(&self) -> usize {
         self.row.record_len()
+    }
+
+    /// The record, unless its value is stored apart and has yet to be read.
+    #[inline]
+    pub fn if_whole(&self) -> Option<&'a [u8]> {
+        if let Stored::Whole { record, .. } = self.row { Some(record) } else { None }
     }
 
     /// Reads the record.

@@ -181,6 +181,13 @@ impl RecordList {
                 changed = Some(stored[place].revision());
                 return Ok(());
             }
+            // A short record that is next in the response is appended, which saves writing zeros first.
+            if let Some(record) = found.if_whole().filter(|_| place == begins.len()) {
+                prefix(record.len(), out);
+                begins.push(out.len());
+                out.extend_from_slice(record);
+                return Ok(());
+            }
             // Records arrive in any order. So space is made, as zeros, for all records up to this one.
             for next in stored.get(begins.len()..=place).unwrap_or_default() {
                 prefix(next.length as usize, out);
