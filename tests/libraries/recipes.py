@@ -68,9 +68,9 @@ def install() -> dict[str, list[str]]:
     programs = {"curl": [str(RECIPES / "curl" / "lock.sh")]}
     if shutil.which("go"):
         subprocess.run(["go", "build", "-o", f"{INSTALLED}/", "./..."], cwd=RECIPES / "go", check=True)
-        programs |= {name: [str(INSTALLED / name)] for name in ("discovery", "lock", "election")}
+        programs |= {name: [str(INSTALLED / name)] for name in ("discovery", "lock", "election", "transfer")}
     else:
-        skip("discovery, lock and election: there is no go in PATH")
+        skip("discovery, lock, election and transfer: there is no go in PATH")
     python, wanted = INSTALLED / "python", (RECIPES / "python" / "requirements.txt").read_text()
     installed = python / "installed"
     if not installed.exists() or installed.read_text() != wanted:
@@ -106,8 +106,8 @@ class Server(Member):
             return self.cairn("ctl", *words)
         return None
 
-    def value(self, key: str) -> str:
-        return (self.ctl("get", "--print-value-only", key) or "").strip()
+    def value(self, key: str, *flags: str) -> str:
+        return (self.ctl("get", "--print-value-only", key, *flags) or "").strip()
 
 
 class Program(Process):
@@ -243,6 +243,37 @@ def election(recipe: Recipe) -> None:
     assert leader(second) != second
 
 
+def transfer(recipe: Recipe) -> None:
+    server = recipe.server
+
+    def balances() -> list[int]:
+        """One request reads both, so they are of the same revision."""
+        return [int(value) for value in server.value("balances/", "--prefix").split()]
+
+    def start_both_ways(count: int) -> list[Program]:
+        orders = [("ann", "bob", "3"), ("bob", "ann", "2")] * 2
+        return [recipe.start(source, target, *[amount] * count) for source, target, amount in orders]
+
+    for name in ("ann", "bob"):
+        server.ctl("put", f"balances/{name}", "100000")
+    for process in start_both_ways(25):
+        assert process.child.wait(PATIENCE) == 0, process.lines()
+    assert balances() == [99950, 100050], "a concurrent transfer was lost or repeated"
+    recipe.start("ann", "bob", "99951").wait_for("refused")
+    recipe.start("ann", "nobody", "1").wait_for("is missing")
+    assert balances() == [99950, 100050], "a failed transfer has changed a balance"
+
+    # One process is killed at work, and then the server. A transfer may be lost, but never half of one.
+    processes = start_both_ways(10000)
+    for process in processes:
+        process.wait_for("transferred")
+    processes[0].kill()
+    with processes[1].paused():
+        server.outage.wait()
+    recipe.start("ann", "bob", "1").wait_for("transferred")
+    assert sum(balances()) == 200000
+
+
 def queue(recipe: Recipe) -> None:
     def read(prefix: str) -> list[dict[str, int]]:
         answer = recipe.server.ctl("get", "--prefix", prefix, "--write-out=json")
@@ -290,6 +321,7 @@ RECIPES_BY_NAME: dict[str, Callable[[Recipe], None]] = {
     "lock": lock,
     "curl": lock_by_curl,
     "election": election,
+    "transfer": transfer,
     "queue": queue,
     "schedule": schedule,
 }

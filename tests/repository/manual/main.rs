@@ -44,6 +44,7 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("lock accounts ", "the same"),
     ("ETCD=http://127.0.0.1:2379 docs/recipes/", "the same"),
     ("election office ", "the same"),
+    ("cairn put balances/", "the same"),
     ("queue work ", "the same"),
 ];
 
@@ -91,6 +92,7 @@ fn code_on_the_pages_is_that_of_the_recipes() {
         "go/discovery/main.go",
         "go/lock/main.go",
         "go/election/main.go",
+        "go/transfer/main.go",
         "python/configuration.py",
         "python/schedule.py",
         "rust/queue.rs",
