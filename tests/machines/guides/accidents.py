@@ -6,7 +6,7 @@ from tests.common.suite import until
 from tests.machines.guides.applying import Fleet, environment
 from tests.machines.guides.deploying import SETTINGS
 from tests.machines.guides.machines import Machine, Site
-from tests.machines.guides.pages import PRODUCTION, RECOVER
+from tests.machines.guides.pages import RECOVER
 
 HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
 
@@ -34,9 +34,9 @@ def accidents(site: Site) -> None:
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
     for part in ("cairn init", "--files-only"):
-        operator.execute(PRODUCTION.block("Restore all", part))
-    members[0].execute(PRODUCTION.block("Restore all", "systemd-run"))
-    operator.execute(PRODUCTION.block("Restore all", "check cluster"))
+        operator.execute(RECOVER.block("Restore with", part))
+    members[0].execute(RECOVER.block("Restore with", "systemd-run"))
+    operator.execute(RECOVER.block("Restore with", "check cluster"))
     cluster.check(members)
     return_old_machines(operator, old[:2], members[0])
 
@@ -49,7 +49,7 @@ def return_old_machines(operator: Machine, old: list[Machine], member: Machine) 
     for machine in old:
         machine.run("systemctl disable --now cairn")
     member.execute(RECOVER.block("The old", "retire").for_cairn_service().replace(r"\b[0-9a-f]{16}\b", timeline))
-    command = PRODUCTION.block("Restore all", "systemd-run").commands()[0]
+    command = RECOVER.block("Restore with", "systemd-run").commands()[0]
     assert "would restore" in member.run(f"{command} --dry-run")
 
 

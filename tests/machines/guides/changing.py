@@ -7,7 +7,8 @@ from tests.common.suite import until
 from tests.machines.guides.applying import PASSWORD, Fleet, environment, printed
 from tests.machines.guides.deploying import SETTINGS, SETTINGS_BLOCK
 from tests.machines.guides.machines import Machine, Site
-from tests.machines.guides.pages import BY_HAND, PRODUCTION, REPLICAS
+from tests.machines.guides.operating import SET_ASIDE
+from tests.machines.guides.pages import BY_HAND, PRODUCTION, RECOVER, REPLICAS
 from tests.machines.guides.witness import etcd_program
 
 
@@ -47,10 +48,10 @@ def production(site: Site) -> None:
     cluster.refuse("10.0.0.3 is skipped: /var/lib/cairn/member is unreadable", "--overwrite 10.0.0.3")
     machines[2].power_off()
     fifth = site.add()
-    operator.execute(PRODUCTION.block("Replace a machine"))
-    machines[1].execute(PRODUCTION.block("Replace a disk", "sudo mv"))
+    operator.execute(RECOVER.block("One machine is lost"))
+    machines[1].execute(SET_ASIDE)
     cluster.refuse("is a member without data", "--package cairn_*.deb")
-    operator.execute(PRODUCTION.block("Replace a disk", "--overwrite"))
+    operator.execute(RECOVER.block("Rejoin with `cairn apply`"))
     assert environment(machines[0])["INVOCATION_ID"] == first_run, "a member has restarted"
     cluster.stop_writing()
     cluster.check([*machines[:2], fifth])
@@ -123,7 +124,7 @@ def standbys(site: Site) -> None:
     output = cluster.fail("move the subdirectory `member`", "--dry-run")
     for machine in (*first[1:], second[0]):
         assert re.search(f"{machine.address} has .*move the subdirectory `member`", output), output
-        machine.execute(REPLICAS.block("Recover", "sudo mv").for_cairn_service())
+        machine.execute(SET_ASIDE)
     operator.execute(rebuild.replace(r"\A.*\n", ""))
     cluster.check(first)
 

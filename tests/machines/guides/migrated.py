@@ -36,6 +36,7 @@ ETCD_PEER_TRUSTED_CA_FILE=/etc/etcd/peer-ca.crt
 ETCD_PEER_CLIENT_CERT_AUTH=true
 """
 MEMBER_ID = r"\b[0-9a-f]{16}\b"
+SET_ASIDE = RECOVER.block("Set the data aside", "stop etcd")
 LEAKED = "hunter2-leaked"
 DELETE_OLD_BACKUPS = "find /srv/backups -mindepth 1 -maxdepth 1 ! -name erased-1 -exec rm -r {} +"
 
@@ -125,8 +126,8 @@ class Migrated:
 def recover_migrated(site: Site) -> None:
     cluster = Migrated(site, new_machine(site))
     operator, (first, second, third) = cluster.operator, cluster.members
-    set_aside, replace, start, check = RECOVER.below("One disk")
-    second.execute(set_aside)
+    replace, start, check = RECOVER.below("Rejoin with `member add`")
+    second.execute(SET_ASIDE)
     cluster.start_as_printed(second, operator.execute(replace), start)
     operator.execute(check)
     cluster.check()
@@ -134,9 +135,8 @@ def recover_migrated(site: Site) -> None:
     operator.execute(BACKUP.block("Check"))
     restore_all(cluster)
 
-    force, set_aside = RECOVER.below("Most")
-    at_once([second, third], set_aside)  # They are lost
-    first.execute(force)
+    at_once([second, third], SET_ASIDE)  # They are lost
+    first.execute(RECOVER.block("Most", "FORCE_NEW_CLUSTER"))
     for machine in (second, third):
         cluster.add(machine)
     cluster.check()
@@ -150,7 +150,7 @@ def recover_migrated(site: Site) -> None:
     cluster.check()
 
     third.power_off()
-    fourth.execute(RECOVER.block("One disk", "sudo mv"))
+    fourth.execute(SET_ASIDE)
     output = operator.execute(for_machine(replace.replace("remove m2", "remove m3"), 2, fourth))
     cluster.start_as_printed(fourth, output, start)
     operator.execute(check)
@@ -160,14 +160,14 @@ def recover_migrated(site: Site) -> None:
 def restore_all(cluster: Migrated) -> None:
     """From the backups, from a snapshot, and from a database without its WAL."""
     operator, members, (first, *others) = cluster.operator, cluster.members, cluster.members
-    set_aside, from_backups, from_file, start, check = RECOVER.below("All machines are lost")
+    from_backups, from_file, start, check = RECOVER.below("Restore every member")
 
     def finish() -> None:
         at_once(members, start)
         operator.execute(check)
         cluster.check()
 
-    at_once(members, set_aside)
+    at_once(members, SET_ASIDE)
     output = first.execute(from_backups.replace("--name m1", "--initial-cluster-token production --name m1"))
     for machine in others:
         arguments = re.findall(f"# on {machine.name}\n *cairn(.*)", output)[0]
@@ -175,11 +175,11 @@ def restore_all(cluster: Migrated) -> None:
     finish()
 
     operator.execute(RECOVER.block("The database is damaged"))
-    at_once(members, set_aside)
+    at_once(members, SET_ASIDE)
     cluster.restore_file(from_file.replace("backup.db", f"{operator.home}/rescued.db"))
     finish()
 
-    at_once(members, set_aside)
+    at_once(members, SET_ASIDE)
     first.run("cp /var/lib/etcd-old/cairn.redb .")
     cluster.restore_file(from_file.replace("backup.db", f"{first.home}/cairn.redb"))
     finish()
@@ -242,8 +242,8 @@ def erase_a_secret(cluster: Migrated) -> None:
     operator.execute(ERASE.block("1."))
     operator.execute(ERASE.block("2."))
     at_once(members, ERASE.block("3."))
-    set_aside, _, from_file, start, check = RECOVER.below("All machines are lost")
-    at_once(members, set_aside)
+    _, from_file, start, check = RECOVER.below("Restore every member")
+    at_once(members, SET_ASIDE)
     cluster.restore_file(from_file.replace("backup.db", f"{operator.home}/clean.db"))
     at_once(members, start)
     operator.execute(check)
@@ -273,9 +273,8 @@ def use_a_standby(cluster: Migrated) -> None:
     cluster.witness.check(*endpoints([*others, first], "https"))
 
     standby.power_off()
-    promote, set_aside = REPLICAS.below("Recover")
-    operator.execute(promote)
-    at_once(others, set_aside)
+    operator.execute(REPLICAS.block("Recover"))
+    at_once(others, SET_ASIDE)
     for machine in cluster.members:
         machine.run(f"sed -i /^ETCD_REPLICA_OF/d {SETTINGS}")
     for machine in others:

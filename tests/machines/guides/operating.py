@@ -16,13 +16,13 @@ from tests.machines.guides.deploying import (
     new_machine,
 )
 from tests.machines.guides.machines import Machine, Site, at_once
-from tests.machines.guides.pages import BY_HAND, CHANGE, PRODUCTION, SECURITY, UPGRADE
+from tests.machines.guides.pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, SECURITY, UPGRADE
 from tests.machines.guides.witness import Witness, endpoints
 
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"
-SET_ASIDE = PRODUCTION.block("Restore all", "sudo mv")
-RESTORE_FILE = PRODUCTION.block("Restore all", "snapshot restore")
+SET_ASIDE = RECOVER.block("Set the data aside", "stop cairn")
+RESTORE_FILE = RECOVER.block("Restore with", "snapshot restore")
 RESCUE = RESTORE_FILE.replace("backup.db", "/var/lib/cairn-old/cairn.redb")
 RESTART = BY_HAND.block("Accept both", "systemctl")
 

@@ -119,10 +119,12 @@ def part_of(block: Block) -> str:
     if block in DOCKER.blocks:
         return "docker"
     if block in PRODUCTION.blocks:
-        in_rest = block.heading.startswith(("Continue from", "Restore all", "The cluster folder", "Grow"))
-        return "rest" if "backup.key" in block.text or (in_rest and "init 10.0.0.4" not in block.text) else "apply"
-    headings = ["Install", "Without `cairn apply`", "All machines get new addresses", "The old machines return"]
-    return "apply" if block.heading in headings and block in BY_HAND.blocks + RECOVER.blocks else "rest"
+        in_rest = "backup.key" in block.text or block.heading.startswith(("The cluster folder", "Grow"))
+        return "rest" if in_rest else "apply"
+    if block in RECOVER.blocks:
+        headings = ("Rejoin with `cairn apply`", "One machine is lost", "All machines get", "The old machines")
+        return "apply" if block.heading.startswith(headings) or "init 10.0.0.4" in block.text else "rest"
+    return "apply" if block in BY_HAND.blocks and block.heading in ("Install", "Without `cairn apply`") else "rest"
 
 
 def unaccounted(part: str | None) -> list[Block]:

@@ -10,9 +10,9 @@ from tests.machines.guides.pages import PRODUCTION, RECOVER, WORKSTATION, Block
 from tests.machines.guides.witness import Witness, endpoints
 
 FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER").for_cairn_service()
-PREPARE = PRODUCTION.block("Restore all", "--files-only")
-RESTORE = PRODUCTION.block("Restore all", "systemd-run")
-FINISH = PRODUCTION.block("Restore all", "check cluster")
+PREPARE = RECOVER.block("Restore with", "--files-only")
+RESTORE = RECOVER.block("Restore with", "systemd-run")
+FINISH = RECOVER.block("Restore with", "check cluster")
 
 
 def follow(blocks: list[Block], operator: Machine, members: list[Machine]) -> None:
@@ -43,7 +43,7 @@ def recover(site: Site) -> None:
 
     recover_by(SET_ASIDE, PREPARE, RESTORE)
     operator.run("rm -r cairn-cluster")
-    recover_by(*PRODUCTION.below("The cluster folder is lost"), PREPARE, RESTORE)
+    recover_by(SET_ASIDE, *PRODUCTION.below("The cluster folder is lost"), PREPARE, RESTORE)
     recover_by(SET_ASIDE, PREPARE, RESCUE)
     operator.execute(RECOVER.block("The database is damaged"))
     operator.run(f"scp -q rescued.db {first.address}:")
@@ -51,10 +51,10 @@ def recover(site: Site) -> None:
 
     third.power_off()
     first.execute(FORCE)
-    second.execute(RECOVER.block("Most", "sudo mv").for_cairn_service())
+    second.execute(SET_ASIDE)
     second.rebuild()
     members = [first, second, site.add()]
-    operator.execute(PRODUCTION.block("Continue from"))
+    operator.execute(RECOVER.block("Most", "cairn init"))
     witness.check_cluster(members, "https")
 
 

@@ -9,7 +9,7 @@ from tests.common.suite import until
 from tests.machines.guides.applying import Fleet
 from tests.machines.guides.deploying import new_machine
 from tests.machines.guides.machines import Machine, Site
-from tests.machines.guides.pages import PRODUCTION
+from tests.machines.guides.pages import RECOVER
 
 # ostree's /usr/local, RHEL's path for sudo, an audit log, and another language.
 REARRANGE = """
@@ -42,7 +42,7 @@ def unprepared(site: Site) -> None:
     cluster.set(SETTINGS)
     refuse_unfit_machines(cluster, members)
     create_despite_accidents(cluster, members[2])
-    restore = PRODUCTION.block("Restore all", "systemd-run").commands()[0]
+    restore = RECOVER.block("Restore with", "systemd-run").commands()[0]
     operator.run(". cairn-cluster/client.env; cairn backup now")
     members[0].run(restore.replace("/var/lib/cairn", "/var/lib/cairn/trial --dry-run"))
 

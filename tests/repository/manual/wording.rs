@@ -127,7 +127,8 @@ fn commands_have_one_spelling() {
 /// not.
 #[test]
 fn no_command_for_the_machines_of_apply_relies_on_the_path_of_sudo() {
-    let text = fs::read_to_string(top().join("docs/production.md")).unwrap();
+    let pages = ["docs/production.md", "docs/recover.md"];
+    let text = pages.map(|page| fs::read_to_string(top().join(page)).unwrap()).concat();
     for step in crate::page::blocks(&text).into_iter().flat_map(|block| block.steps) {
         let relies = ["sudo cairn ", "-u cairn cairn ", "cairn.env cairn "];
         assert!(!relies.iter().any(|words| step.command.contains(words)), "{}", step.command);
