@@ -64,6 +64,9 @@ class Page:
                 headings = {level: name for level, name in headings.items() if level < len(found[1])}
                 headings[len(found[1])] = found[2]
                 continue
+            # As in the replay of the manual, a block of `text` is only an illustration.
+            if found[0].lstrip().startswith("```text"):
+                continue
             above = text[: found.start()]
             place = f"{path}:{len(above.splitlines()) + 1}"
             block = Block(place, headings[max(headings)], re.sub(BUCKET, SHARE, found[3]))
