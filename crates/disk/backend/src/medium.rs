@@ -1,8 +1,8 @@
 //! The medium of a redb database: a file or the simulator's disk, with the checksums of its pages, its
 //! length, the number of bytes written, and the [pace](crate::pace) of background threads.
 //!
-//! Drafts and threads that give way *hold back* the pages that they write: the pages stay in memory, and
-//! reach the file later, in the order of their offsets.
+//! The pages that redb writes are *held back*: they stay in memory until the next sync, or until there are
+//! too many, and then reach the file in the order of their offsets (`held_pages.rs`).
 //!
 //! Many responses contain the store's size, so the length is kept in an atomic and needs no system call.
 
@@ -10,7 +10,7 @@ use crate::cached;
 use crate::checksums::Checksums;
 use crate::direct::Branches;
 use crate::error::{Error, read_failed};
-use crate::held_pages::HeldPages;
+use crate::held_pages::{HeldPages, MAX_RUN};
 use crate::pace;
 use crate::page::Link;
 use crate::sync_step::{MAX_STEP, SyncStep};
@@ -50,8 +50,7 @@ pub(crate) struct State {
     length: AtomicU64,
     /// The number of bytes written so far.
     pub(crate) written: Arc<AtomicU64>,
-    /// The pages that a background thread or a draft has written, and that are held back from the file. They
-    /// are not committed, so only the writer reads them.
+    /// The pages that are held back from the file. They are not committed, so only the writer reads them.
     held: RwLock<HeldPages>,
     max_held_bytes: usize,
     disk: pace::Disk,
@@ -100,12 +99,13 @@ impl Medium {
         })))
     }
 
-    /// Writes the held pages that `next` selects, until it selects none.
+    /// Writes the runs that begin at the held pages that `next` selects, until it selects none.
     fn write_held(&self, next: impl Fn(&HeldPages) -> Option<u64>) -> io::Result<()> {
         loop {
             let Some(offset) = next(&self.held.read()) else { return Ok(()) };
-            let page = self.held.write().take(offset);
-            self.write_in_steps(offset, &page)?;
+            let limit = MAX_RUN.min(self.step.lock().bytes());
+            let run = self.held.write().take_run(offset, limit);
+            self.write_in_steps(offset, &run)?;
         }
     }
 
@@ -207,10 +207,6 @@ impl StorageBackend for Medium {
         self.checksums.record_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
         pace::worked(data.len());
-        // Only drafts and threads that give way hold pages back, to write them in the order of their offsets.
-        if !self.is_draft.load(Ordering::Relaxed) && !self.disk.is_needed() {
-            return self.write_in_steps(offset, data);
-        }
         self.held.write().insert(offset, data);
         self.write_held(|held| held.first().filter(|_| held.bytes() > self.max_held_bytes))
     }

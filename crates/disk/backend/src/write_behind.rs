@@ -37,7 +37,7 @@ impl WriteBehind {
         let unwritten = pages.clone();
         let last_sync = self.syncing.take();
         let write = move || {
-            let written = unwritten.iter().try_for_each(|(offset, page)| disk.write(offset, page));
+            let written = unwritten.runs().try_for_each(|(offset, run)| disk.write(offset, &run));
             if written.is_ok() && !syncs {
                 return Ok(last_sync);
             }
