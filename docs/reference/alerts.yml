@@ -216,7 +216,7 @@ groups:
       description: "Replace the key with an RSA key of 2048, 3072 or 4096 bits, or an ECDSA P-256 key."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#certificates"
   - alert: CairnCertificateExpires
-    expr: cairn_problem{name="CertificateExpires", severity!="warning"} == 1
+    expr: cairn_problem{name="CertificateExpires"} == 1
     for: 1h
     labels: { severity: error }
     annotations:

@@ -106,7 +106,8 @@ fn the_alerts_link_to_the_chosen_page_and_no_member_notices() {
         operator.run(line).unwrap();
         let rules = operator.read("prometheus/cairn-alerts.yml");
         let links = rules.matches(&format!("runbook_url: \"{base}#")).count();
-        assert_eq!(links, api::problems::Kind::ALL.len(), "{line}");
+        // `ClientCertificateExpires` has no alert.
+        assert_eq!(links, api::problems::Kind::ALL.len() - 1, "{line}");
         assert_eq!(operator.read("a/cairn.env"), settings);
     }
 }

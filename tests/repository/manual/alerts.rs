@@ -19,7 +19,10 @@ fn every_problem_has_an_alert_that_links_to_a_section_that_names_it() {
     let rules = read("docs/reference/alerts.yml");
     let rules: Vec<&str> = rules.split("- alert: Cairn").skip(1).collect();
     let sections = Vec::from_iter(page.split("\n#").filter_map(|section| section.split_once('\n')));
-    for kind in Kind::ALL {
+    // Some clients renew short-lived certificates by themselves, so an alert for their expiry would never
+    // end.
+    let kinds = Vec::from_iter(Kind::ALL.iter().filter(|kind| **kind != Kind::ClientCertificateExpires));
+    for kind in &kinds {
         let name = kind.name();
         let severity = kind.severity().name();
         let rule = rules.iter().find(|rule| rule.lines().next() == Some(name)).expect(name);
@@ -29,7 +32,7 @@ fn every_problem_has_an_alert_that_links_to_a_section_that_names_it() {
         let section = sections.iter().find(|(heading, _)| anchor(heading.trim_start_matches('#')) == link);
         assert!(section.is_some_and(|(_, text)| text.contains(&format!("`Cairn{name}`"))), "{name}: #{link}");
     }
-    assert_eq!(rules.len(), Kind::ALL.len(), "an alert is not in the list of problems");
+    assert_eq!(rules.len(), kinds.len(), "an alert is not in the list of problems");
 }
 
 #[test]

@@ -83,6 +83,7 @@ problems! {
 
     KeyUnsafe: Critical, "cairn status", "Replace the key with an RSA key of 2048, 3072 or 4096 bits, or an ECDSA P-256 key.";
     CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
+    ClientCertificateExpires: Warning, "cairn clients", "Renew the client's certificate, and make that client connect again.";
     CertificateReloadFails: Error, "journalctl -u cairn -u etcd -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
     PeerCredentialMissing: Warning, "cairn status", "Set the same `ETCD_CLUSTER_SECRET` on all members and replicas, and restart them one at a time.";

@@ -212,7 +212,7 @@ fn a_client_certificate_that_expires_soon_is_reported_by_its_name() {
         let mut inspect = InspectClient::new(root);
         let problems = inspect.overview(OverviewRequest {}).await.unwrap().into_inner().problems;
         let of_ann = problems.iter().find(|problem| problem.text.contains("\"ann\"")).unwrap();
-        assert_eq!((of_ann.name.as_str(), of_ann.severity.as_str()), ("CertificateExpires", "warning"));
+        assert_eq!((of_ann.name.as_str(), of_ann.severity.as_str()), ("ClientCertificateExpires", "warning"));
         assert!(of_ann.text.contains("of a client at 127.0.0.1 expires within"), "{of_ann:?}");
         let listed = inspect.clients(ClientsRequest::default()).await.unwrap().into_inner().connections;
         assert!(listed.iter().all(|connection| connection.certificate_expiry > 0));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use api::cairnpb::Problem;
 use api::limits::CERTIFICATE_NOTICE;
-use api::problems::{Kind, Severity, expiry_in_words};
+use api::problems::{Kind, expiry_in_words};
 
 /// For how long a client without a connection is remembered, in seconds. It is longer than a day, so that a
 /// daily job stays reported between its runs.
@@ -88,13 +88,8 @@ impl Certificates {
             let when = expiry_in_words(presented.expiry, now)?;
             // The name is not set as the problem's subject, because the metrics show subjects to every
             // caller.
-            let problem = Kind::CertificateExpires
-                .with(format!("The certificate {name} of a client at {host} {when}."))
-                .instead("Renew it, and make that client connect again.")
-                .run("cairn clients");
-            // This is only a warning: the cluster itself is not at risk, and some clients renew short-lived
-            // certificates by themselves.
-            Some(Problem { severity: Severity::Warning.name().to_owned(), ..problem })
+            let text = format!("The certificate {name} of a client at {host} {when}.");
+            Some(Kind::ClientCertificateExpires.advise(text))
         };
         expiring.into_iter().take(MAX_PROBLEMS).filter_map(problem).collect()
     }
