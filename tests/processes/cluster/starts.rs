@@ -66,7 +66,18 @@ impl Dialer {
 
     /// Sends a request as a browser does, and checks that the response has `expected`.
     async fn http(self, line: &str, body: &str, expected: &str) -> Result<()> {
-        let mut stream = self.dial(Some(&["h2", "http/1.1"])).await?;
+        self.http_offering(&["h2", "http/1.1"], line, body, expected).await
+    }
+
+    /// The same for a client that offers these protocols.
+    async fn http_offering(
+        self,
+        protocols: &'static [&'static str],
+        line: &str,
+        body: &str,
+        expected: &str,
+    ) -> Result<()> {
+        let mut stream = self.dial(Some(protocols)).await?;
         let Stream::Tls(session, _) = &stream else { anyhow::bail!("no TLS") };
         ensure!(session.get_ref().1.alpn_protocol() == Some(b"http/1.1"), "HTTP/2 would have to wait");
         let headers = format!("Host: localhost\r\nCairn-Console: 1\r\nContent-Length: {}", body.len());
@@ -120,6 +131,10 @@ async fn clients_wait_for_the_cluster_while_operators_are_served() -> Result<()>
     dialer.clone().http("GET /metrics", "", "etcd_server_has_leader 0").await?;
     dialer.clone().http("GET /console/", "", "<html").await?;
     dialer.clone().http("POST /console/api/kv/range", RANGE, r#""value":"dg==""#).await?;
+    // A browser's certificate signs it in. That of a proxy, which offers only HTTP/1.1, does not.
+    let session = "POST /console/api/session";
+    dialer.clone().http(session, "{}", r#""certificate":"root""#).await?;
+    dialer.clone().http_offering(&["http/1.1"], session, "{}", r#""certificate":"""#).await?;
     let folder = directory.path().display();
     let files = format!("--cacert {folder}/ca.crt --cert {folder}/root.crt --key {folder}/root.key");
     for endpoint in [cluster.endpoint(0), format!("{} {files}", cluster.secure_endpoint(0))] {

@@ -111,6 +111,7 @@ impl MemberHandler {
             let context = console::api::Context {
                 writes: self.0.console_writes,
                 common_name: client.common_name.as_deref().filter(|_| config.client_cert_auth),
+                is_downgraded: client.is_downgraded,
                 client_urls: &config.duties.client_urls,
                 is_replica: self.0.member.replication.is_replica(),
                 min_ttl: config.min_lease_ttl(),

@@ -64,26 +64,27 @@ impl Hello<'_> {
 impl Acceptor {
     /// The acceptor for a connection that arrives early. It chooses HTTP/1.1 if the client offers that. For a
     /// gRPC client with TLS, other than a command of Cairn, the future stays pending until the client closes
-    /// the connection, which holds back the handshake.
+    /// the connection, which holds back the handshake. Also returns whether the client is *downgraded*: it
+    /// has offered HTTP/2, and gets HTTP/1.1.
     ///
     /// # Errors
     /// The client has closed the connection.
-    pub async fn for_early_client(&self, socket: &Socket) -> io::Result<Acceptor> {
+    pub async fn for_early_client(&self, socket: &Socket) -> io::Result<(Acceptor, bool)> {
         // Without TLS, or if the handshake has been prepared or done already, there is nothing to decide.
         if !self.awaits_hello() {
-            return Ok(self.clone());
+            return Ok((self.clone(), false));
         }
         let mut head = vec![0; HEAD];
         loop {
             let length = socket.peek_into(&mut head).await?;
             if length == 0 || head[0] != HANDSHAKE_RECORD {
-                return Ok(self.clone());
+                return Ok((self.clone(), false));
             }
             if let Some(hello) = Hello::of(&head[..length]).filter(|hello| hello.is_whole) {
                 if hello.offers("http/1.1") {
-                    return Ok(self.for_http1());
+                    return Ok((self.for_http1(), hello.offers("h2")));
                 } else if !hello.is_grpc() || hello.offers(COMMAND_PROTOCOLS[1]) {
-                    return Ok(self.clone());
+                    return Ok((self.clone(), false));
                 }
             }
             pause(socket).await?;

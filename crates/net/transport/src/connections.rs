@@ -157,7 +157,9 @@ async fn connect<A: RequestHandler>(
                 ended = early::wait_until_ready(&handler, protocols) => ended.ok().map(|()| None)?,
                 early = acceptor.for_early_client(&socket) => Some(early.ok()?),
             };
-            early.unwrap_or(acceptor).accept(socket).await.map_err(|rejection| rejection.log(REJECTED)).ok()
+            let (acceptor, is_downgraded) = early.unwrap_or((acceptor, false));
+            let stream = acceptor.accept(socket).await.map_err(|rejection| rejection.log(REJECTED)).ok()?;
+            Some((stream, is_downgraded))
         };
         tokio::select! {
             biased;
@@ -165,10 +167,11 @@ async fn connect<A: RequestHandler>(
             _ = closing.wait_for(|is_closing| *is_closing) => None,
         }
     });
-    let Some(stream) = handshake.await else { return };
+    let Some((stream, is_downgraded)) = handshake.await else { return };
     let mut client = Client {
         remote: stream.remote(),
         is_secure: stream.is_secure(),
+        is_downgraded,
         common_name: stream.common_name(),
         connection: admission::Connection::new(
             stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),

@@ -96,6 +96,8 @@ pub struct Client {
     pub remote: Option<SocketAddr>,
     /// Whether the connection has TLS.
     pub is_secure: bool,
+    /// Whether the client has offered HTTP/2, but got HTTP/1.1 because the server was not ready for gRPC.
+    pub is_downgraded: bool,
     /// The common name in the client's certificate, which may be empty. `None` without a certificate.
     pub common_name: Option<String>,
     /// The connection's account in the memory budget.

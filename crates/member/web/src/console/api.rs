@@ -36,6 +36,8 @@ pub(crate) struct Context<'a> {
     pub(crate) writes: bool,
     /// The common name of the connection's certificate, if certificates identify users on this member.
     pub(crate) common_name: Option<&'a str>,
+    /// Whether the client has offered HTTP/2, although the connection uses HTTP/1.1.
+    pub(crate) is_downgraded: bool,
     /// `--advertise-client-urls`, for the commands that the console prints behind a proxy.
     pub(crate) client_urls: &'a [String],
     /// Whether this process is a replica.
@@ -69,7 +71,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
     if !request.headers().contains_key(CONSOLE_HEADER) {
         return Some(error(StatusCode::FORBIDDEN, "the header Cairn-Console is missing"));
     }
-    let user = context.common_name.filter(|name| !name.is_empty() && is_direct(request));
+    let user = context.common_name.filter(|name| !name.is_empty() && is_direct(request, context));
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     // `session` is no RPC. It returns the facts that the page needs when it starts.
     if path == "session" {
@@ -113,11 +115,11 @@ pub(crate) fn is_for_log(request: &Request<()>) -> bool {
 }
 
 /// Whether the connection appears to come directly from the browser. Only then does its certificate identify
-/// the user, because a proxy's certificate must not sign in all of the proxy's clients. Browsers use HTTP/2
-/// over TLS. A proxy that uses HTTP/2 too, and adds no header, is mistaken for a browser. That opens no new
+/// the user, because a proxy's certificate must not sign in all of the proxy's clients. Browsers offer HTTP/2
+/// over TLS. A proxy that offers HTTP/2 too, and adds no header, is mistaken for a browser. That opens no new
 /// access: such a proxy could also forward gRPC calls, which are authenticated by its certificate anyway.
-fn is_direct(request: &Request<()>) -> bool {
-    request.version() == Version::HTTP_2 && !has_proxy_header(request)
+fn is_direct(request: &Request<()>, context: Context<'_>) -> bool {
+    (request.version() == Version::HTTP_2 || context.is_downgraded) && !has_proxy_header(request)
 }
 
 #[cfg(test)]
@@ -129,6 +131,7 @@ mod tests {
     const READ_ONLY: Context<'_> = Context {
         writes: false,
         common_name: Some("ann"),
+        is_downgraded: false,
         client_urls: &[],
         is_replica: false,
         min_ttl: 2,

@@ -80,6 +80,7 @@ fn only_programs_own_pages_and_admitted_pages_use_the_api() {
         let client = Client {
             remote: Some((address, 50_000).into()),
             is_secure: matches!(connection, "tls" | "cert" | "proxy"),
+            is_downgraded: false,
             common_name: matches!(connection, "cert" | "proxy").then(String::new),
             connection: admission::Connection::new(String::new()),
             context: None,
@@ -136,6 +137,7 @@ fn any_named_origin_is_admitted_but_null_not_with_a_certificate() {
             let client = Client {
                 remote: None,
                 is_secure: true,
+                is_downgraded: false,
                 common_name: has_certificate.then(String::new),
                 connection: admission::Connection::new(String::new()),
                 context: None,

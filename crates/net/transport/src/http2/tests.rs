@@ -86,8 +86,14 @@ fn start_until(
     let open = IntGauge::new("open", "connections").unwrap();
     let counters = TrafficCounters { received: bytes.clone(), sent: bytes, open };
     let socket = Counted::new(far, counters, connection.clone(), Some(budget.clone()));
-    let client =
-        Arc::new(Client { remote: None, is_secure: false, common_name: None, connection, context: None });
+    let client = Arc::new(Client {
+        remote: None,
+        is_secure: false,
+        is_downgraded: false,
+        common_name: None,
+        connection,
+        context: None,
+    });
     tokio::spawn(serve(socket, settings, Handler(budget.clone()), client, Protocols::All, closing))
 }
 
