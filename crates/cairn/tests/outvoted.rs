@@ -57,6 +57,8 @@ fn clients_use_the_other_members_and_its_data_can_be_saved_but_is_not_backed_up(
     for _ in 0..6 {
         assert_eq!(with_all("ctl get lost --print-value-only").trim(), "1");
         assert_eq!(with_all("ctl put key 3").trim(), "OK");
+        assert_eq!(with_all("get lost --print-value-only").trim(), "1");
+        assert_eq!(with_all("put key 3").trim(), "OK");
     }
     assert_eq!(a.cairn("ctl alarm list"), "");
     let back = a.cairn("migrate cluster --back --dry-run");

@@ -132,7 +132,9 @@ impl Link {
         // REPAIR_BLOCKED means that the member is damaged and cannot repair itself. A CORRUPT alarm with the
         // ID 0, or without an ID, blames no particular member.
         let id = self.header().member_id;
-        if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
+        // A member whose data differs from the majority's reports that without an alarm.
+        let has_diverged = self.status.errors.iter().any(|error| error.contains("serves no keys"));
+        if self.is_damaged || has_diverged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
             Some(DataProblem::Damaged)
         } else if has_alarm(0, "CORRUPT")
             || self.status.errors.iter().any(|error| error.trim() == "alarm:CORRUPT")
