@@ -123,7 +123,7 @@ pub async fn own_backups(
     initial_members: &[Member],
 ) -> Result<Option<String>, Error> {
     // A missing directory is normal for a new cluster, since the first leader creates it.
-    if store.root.place().await? == Place::Missing {
+    if let Place::Missing(_) = store.root.place().await? {
         return Ok(None);
     }
     let archives = store.all().await?;
@@ -148,10 +148,10 @@ pub async fn own_backups(
     let retire =
         Vec::from_iter(found.keys().map(|id| format!("`cairn backup retire {id} URL`"))).join(" and ");
     Ok(Some(format!(
-        "this member has no data and finds no running member, but --backup-url has backups of its cluster, up \
-         to {}. To get the data back, mount the data disks, or run `cairn restore URL` with the members' flags \
-         (see docs/recover.md). To begin without the data, run {retire}, or set --allow-empty-start on all \
-         members. URL is the value of --backup-url",
+        "this member has no data, but --backup-url has backups of its cluster, up to {}. If the other members \
+         serve, follow 'One disk is lost' in docs/recover.md. Otherwise, to get the data back, mount the data \
+         disks, or run `cairn restore URL` with the members' flags. To begin without the data, run {retire}, \
+         or set --allow-empty-start on all members. URL is the value of --backup-url",
         described(*newest)
     )))
 }
