@@ -1,6 +1,6 @@
 """Compares what clients with three endpoints experience on etcd and on Cairn, while one member is in a bad state.
 
-  scripts/test/system exec sick-member                     all states; prints the table of benches/results.md
+  scripts/test/system exec sick-member                     all states; prints a table
   scripts/test/system exec sick-member cut-off frozen      some states
   scripts/test/system exec sick-member --kubernetes DIR    a real kube-apiserver instead. scripts/install/kubernetes prints DIR
 

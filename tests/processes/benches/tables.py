@@ -5,7 +5,6 @@ is 1.
 """
 
 import argparse
-import base64
 import collections
 import dataclasses
 import functools
@@ -13,17 +12,13 @@ import json
 import math
 import os
 import pathlib
-import random
 import re
-import shutil
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 
-from tests.common.members import Cluster, Member
 from tests.common.suite import ROOT
 
 PAGE = ROOT / "benches/results.md"
@@ -87,9 +82,7 @@ def tables(gigabytes: float) -> dict[str, list[tuple[str, str, Load]]]:
             ("update-100", "100 updates per second", row(steady, CPU, P99, MEMORY)),
             ("update-500", "500 updates per second", row(steady, CPU, P99, MEMORY)),
         ],
-        "Lower bound": [(f"floor-{rate}", f"{rate} updates per second", floor) for rate in (100, 500)],
         "New member": [("new-member", f"A new member for {gigabytes:g} GB", row(joining, JOINING))],
-        "Offline defragmentation": [("defrag", "150 MB", defragment)],
         "Small requests": [
             ("get-1000", "Gets", with_t4(one, REQUESTS)),
             ("put-1", "Puts of one client", with_t4(one, REQUESTS)),
@@ -147,7 +140,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--etcd", help="[default: in CAIRN_ETCD_BIN_DIR, else it is installed]")
     parser.add_argument("--t4", help="[default: it is installed]")
     parser.add_argument("--driver", help="the binary of `cargo measure` [default: it is built]")
-    parser.add_argument("--older", help="an earlier Cairn, with which `defrag` is also compared")
     parser.add_argument("--gigabytes", type=float, default=1, help="the data of `new-member` [default: 1]")
     parser.add_argument("--page", type=pathlib.Path, default=PAGE, help="[default: benches/results.md]")
     parser.add_argument("--quick", action="store_true", help="one round of one second, to test on a copy of the page")
@@ -156,7 +148,7 @@ def parse() -> argparse.Namespace:
         parser.error(f"there is no table or load {min(unknown)}; --help lists them")
     if options.quick and options.page.resolve() == PAGE:
         parser.error("--quick gives no figures to publish: name a copy with --page")
-    for path in (options.cairn, options.etcd, options.t4, options.driver, options.older, options.page):
+    for path in (options.cairn, options.etcd, options.t4, options.driver, options.page):
         if path and not os.path.isfile(path):
             parser.error(f"{path} does not exist")
     for heading in tables(1):
@@ -247,16 +239,6 @@ def compare(
     ]
 
 
-def floor(options: argparse.Namespace, name: str) -> list[Result]:
-    flags = ["--members=3", "--warmup=1", "--seconds=5", "--json=-"]
-    report = drive(options, "compare", f"--rows={name}", f"--rounds={options.rounds}", *flags)
-    result = json.loads(report)["rows"][0]["results"]["cairn"]
-    if result["failure"]:
-        raise RuntimeError(result["failure"])
-    bare, ours = ([CPU.convert(sample[key]) for sample in result["rounds"]] for key in (f"bare_{CPU.key}", CPU.key))
-    return [(CPU, [bare], ours)]
-
-
 def overload(options: argparse.Namespace, name: str) -> list[Result]:
     """The driver has neither rounds nor JSON for these loads, so this reads its table."""
     rows = collections.defaultdict(list)
@@ -272,35 +254,3 @@ def overload(options: argparse.Namespace, name: str) -> list[Result]:
         return [float(row[measure.title]) if row[measure.title].isdigit() else measure.limit for row in rows[server]]
 
     return [(measure, [values(measure, "etcd")], values(measure, "cairn")) for measure in (memory, p99)]
-
-
-def defragment(options: argparse.Namespace, _: str) -> list[Result]:
-    """Each binary fills a directory of its own, and defragments a new copy of it in each round."""
-    binaries = {"cairn": options.cairn} | ({"older": options.older} if options.older else {})
-    seconds = collections.defaultdict(list)
-    with tempfile.TemporaryDirectory(prefix="cairn-tables-") as temporary:
-        folder = pathlib.Path(temporary)
-        values = (base64.b64encode(random.randbytes(7_500)).decode() for _ in range(15_000))
-        keys = [{"key": f"object/{number:05}", "value": value} for number, value in enumerate(values)]
-        (folder / "keys.json").write_text(json.dumps({"keys": keys}))
-        for name, binary in binaries.items():
-            with Cluster(folder, binary) as cluster:
-                member = Member(cluster, name).serve()
-                run(options.cairn, f"--endpoints={member.client}", "import", "--yes", folder / "keys.json")
-                member.stop()
-        for name in turns(list(binaries), options.rounds):
-            run("sync", "-f", folder)
-            began = time.monotonic()
-            run("cp", "-a", folder / name, folder / "copy")
-            seconds[name, "copy"].append(time.monotonic() - began)
-            run("sync", "-f", folder)
-            seconds[name, "sync"].append(time.monotonic() - began)
-            began = time.monotonic()
-            run(binaries[name], "defrag", "--data-dir", folder / "copy")
-            seconds[name, "defrag"].append(time.monotonic() - began)
-            shutil.rmtree(folder / "copy")
-    references = {"`cp -a`": seconds["cairn", "copy"], "`cp -a` and `sync`": seconds["cairn", "sync"]}
-    if options.older:
-        version = re.findall(r"(?i)cairn\D*(\d+\.\d+\.\d+)", run(options.older, "--version"))[0]
-        references[f"Cairn {version}"] = seconds["older", "defrag"]
-    return [(Measure(title), [theirs], seconds["cairn", "defrag"]) for title, theirs in references.items()]
