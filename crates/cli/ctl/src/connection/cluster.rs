@@ -445,9 +445,7 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
         Ok::<_, Failure>((link, rpc_support))
     });
     let is_good = |result: &Result<(Link, u8), Failure>| {
-        result
-            .as_ref()
-            .is_ok_and(|(link, _)| link.has_quorum && link.data_problem() != Some(DataProblem::Damaged))
+        result.as_ref().is_ok_and(|(link, _)| link.has_quorum && !link.has_bad_data())
     };
     let results = gather(attempts, is_good, |took| IDENTITY_GRACE + took).await;
     let identities = identities.take();
@@ -461,13 +459,7 @@ async fn choose(scanner: &ClusterScanner, wanted: Option<u64>, needs: Needs) -> 
         // If the command needs no quorum, none was checked, and `has_quorum` is true for every member. A
         // member without a leader may then have been cut off for long, so it ranks lower.
         let may_be_current = needs_quorum || link.status.leader != 0;
-        (
-            link.has_quorum,
-            link.data_problem() != Some(DataProblem::Damaged),
-            may_be_current,
-            rank,
-            *rpc_support,
-        )
+        (link.has_quorum, !link.has_bad_data(), may_be_current, rank, *rpc_support)
     });
     if let Some((link, _)) = best {
         if needs_quorum {

@@ -132,9 +132,7 @@ impl Link {
         // REPAIR_BLOCKED means that the member is damaged and cannot repair itself. A CORRUPT alarm with the
         // ID 0, or without an ID, blames no particular member.
         let id = self.header().member_id;
-        // A member whose data differs from the majority's reports that without an alarm.
-        let has_diverged = self.status.errors.iter().any(|error| error.contains("serves no keys"));
-        if self.is_damaged || has_diverged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
+        if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
             Some(DataProblem::Damaged)
         } else if has_alarm(0, "CORRUPT")
             || self.status.errors.iter().any(|error| error.trim() == "alarm:CORRUPT")
@@ -143,6 +141,12 @@ impl Link {
         } else {
             (!self.has_quorum).then_some(DataProblem::NoQuorum)
         }
+    }
+
+    /// Whether the member's data is damaged, or differs from the majority's. The latter raises no alarm.
+    pub(super) fn has_bad_data(&self) -> bool {
+        self.data_problem() == Some(DataProblem::Damaged)
+            || self.status.errors.iter().any(|error| error.contains("serves no keys"))
     }
 
     /// Sends a request, with the whole `--command-timeout`.
