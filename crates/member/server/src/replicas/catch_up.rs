@@ -9,7 +9,6 @@ use std::convert::Infallible;
 
 use api::cairnpb::PromotionCheck;
 use api::cairnpb::promotion_check::Verdict;
-use apply::backups::Record;
 use apply::recovery::{RecoveryFacts, RecoveryKind, Surviving};
 use backend::Backend;
 use controllers::recovery::survivors::{Batch, Tail, compare};
@@ -75,8 +74,7 @@ async fn compare_running(
         && !choices.force
         && !choices.ignore_unreadable_backups
         && !config.ignore_unreadable_backups;
-    let reader =
-        Reader::new(follower.backups.as_ref(), member.cluster_id(), &inherited(&member.cluster().backups));
+    let reader = Reader::new(follower.backups.as_ref(), member.cluster_id(), &member.cluster().backups);
     let (timelines, unread) = match reader.attempt(needs_backups).await {
         Ok(timelines) => (timelines, None),
         Err(error) if needs_backups => {
@@ -111,12 +109,6 @@ async fn compare_running(
     (verdict, text, catch_up)
 }
 
-/// The source's record of its backups, as the promoted cluster will judge it. A standby may have a share of
-/// its own at the source's path, which has none of the source's backups, and is not unmounted either.
-fn inherited(record: &Record) -> Record {
-    Record { is_location_inherited: true, ..record.clone() }
-}
-
 /// Fetches and stores the entries, during the start. The promotion is already decided, so it continues
 /// without the members and replicas that have been lost since the check.
 pub(super) fn take(
@@ -131,8 +123,7 @@ pub(super) fn take(
         let incarnation = stored.shared.cluster.get().lineage.incarnation;
         let search = Search { config, id: stored.id, cluster_id: stored.cluster_id, incarnation };
         let backups = config.backup.as_ref().filter(|_| catch_up.reads_backups);
-        let reader =
-            Reader::new(backups, stored.cluster_id, &inherited(&stored.shared.cluster.get().backups));
+        let reader = Reader::new(backups, stored.cluster_id, &stored.shared.cluster.get().backups);
         let timelines =
             reader.for_start(!catch_up.may_skip_backups && !config.ignore_unreadable_backups).await;
         let found = search.run(&tail, timelines, &catch_up.urls).await;
