@@ -134,7 +134,10 @@ async fn clients_wait_for_the_cluster_while_operators_are_served() -> Result<()>
     // A browser's certificate signs it in. That of a proxy, which offers only HTTP/1.1, does not.
     let session = "POST /console/api/session";
     dialer.clone().http(session, "{}", r#""certificate":"root""#).await?;
-    dialer.clone().http_offering(&["http/1.1"], session, "{}", r#""certificate":"""#).await?;
+    // The second list has the bytes of an entry `h2`, as a random key may.
+    for protocols in [&["http/1.1"][..], &["http/1.1", "\x02h2"]] {
+        dialer.clone().http_offering(protocols, session, "{}", r#""certificate":"""#).await?;
+    }
     let folder = directory.path().display();
     let files = format!("--cacert {folder}/ca.crt --cert {folder}/root.crt --key {folder}/root.key");
     for endpoint in [cluster.endpoint(0), format!("{} {files}", cluster.secure_endpoint(0))] {

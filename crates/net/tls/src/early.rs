@@ -82,7 +82,7 @@ impl Acceptor {
             }
             if let Some(hello) = Hello::of(&head[..length]).filter(|hello| hello.is_whole) {
                 if hello.offers("http/1.1") {
-                    return Ok((self.for_http1(), hello.offers("h2")));
+                    return Ok((self.for_http1(), certainly_offers_http2(&head[..length])));
                 } else if !hello.is_grpc() || hello.offers(COMMAND_PROTOCOLS[1]) {
                     return Ok((self.clone(), false));
                 }
@@ -90,6 +90,15 @@ impl Acceptor {
             pause(socket).await?;
         }
     }
+}
+
+/// Whether the first bytes of a connection are a ClientHello that offers HTTP/2. This decides whether a
+/// certificate signs in to the console, so it parses the extensions: [`Hello::offers`] also finds the three
+/// bytes of `h2` in a server name or a random key.
+fn certainly_offers_http2(mut head: &[u8]) -> bool {
+    let mut parser = rustls::server::Acceptor::default();
+    let Ok(Ok(Some(accepted))) = parser.read_tls(&mut head).map(|_| parser.accept()) else { return false };
+    accepted.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == b"h2"))
 }
 
 /// Waits before the connection is peeked at again. Fails if the client has closed it.
