@@ -81,12 +81,12 @@ impl Share {
     fn place(&self) -> Place {
         let on = |mount_point: &str| {
             let id = format!("{mount_point} {}", self.replacements.load(Ordering::Relaxed));
-            Place::Directory(Some(Volume { mount_point: mount_point.to_owned(), id }))
+            Some(Volume { mount_point: mount_point.to_owned(), id })
         };
         match *self.mounted.lock() {
-            Mounted::Share | Mounted::ReadOnlyShare => on("/share"),
-            Mounted::MountPoint => on("/"),
-            Mounted::Nothing => Place::Missing,
+            Mounted::Share | Mounted::ReadOnlyShare => Place::Directory(on("/share")),
+            Mounted::MountPoint => Place::Directory(on("/")),
+            Mounted::Nothing => Place::Missing(on("/share")),
         }
     }
 

@@ -12,7 +12,7 @@
 //! | the recorded one | exists | | continues |
 //! | the recorded one | missing | a bucket, or on the recorded file system | begins anew, and reports the loss |
 //! | the recorded one | missing | on a file system that was mounted over the recorded one, with backups | continues these |
-//! | the recorded one, inherited by a restore or a promotion | missing | on another file system at or below the recorded mount point | begins there |
+//! | the recorded one, inherited by a restore or a promotion | missing | on another file system at or below the recorded mount point, even if it has yet to be created | begins there |
 //! | the recorded one | missing | any other, or none | writes nothing |
 //!
 //! A share can be unmounted at any time, so a [`Guard`] also checks each access to a directory.
@@ -32,8 +32,8 @@ pub enum Place {
     Bucket,
     /// A directory, with its file system if the operating system reports that.
     Directory(Option<Volume>),
-    /// A path at which there is no directory.
-    Missing,
+    /// A path at which there is no directory, with the file system on which it would be created.
+    Missing(Option<Volume>),
 }
 
 impl Place {
@@ -121,10 +121,21 @@ async fn compare(
     // `emptied` is the status if the marker was deleted, and is not merely unmounted. The loss of another
     // cluster's marker is no evidence that this cluster has lost backups.
     let emptied = if is_own_marker { LocationStatus::Emptied } else { LocationStatus::Unmarked };
+    // A promoted or restored cluster may run on a machine with a share of its own. That share is not just
+    // unmounted, because the directory would then be on a parent file system, with a shorter mount point than
+    // the recorded one.
+    let is_own_share = |now: &Volume, before: &Volume| {
+        is_inherited && now.id != before.id && now.mount_point.len() >= before.mount_point.len()
+    };
     let (now, before) = match (place, &recorded.volume) {
         _ if is_planted(Fault::MissingMeansEmptied) => return Ok(emptied),
         (Place::Bucket, _) => return Ok(emptied),
-        (Place::Missing, _) => return Ok(LocationStatus::Away("the directory does not exist".to_owned())),
+        (Place::Directory(Some(now)) | Place::Missing(Some(now)), Some(before))
+            if is_own_share(now, before) =>
+        {
+            return Ok(LocationStatus::Unmarked);
+        }
+        (Place::Missing(_), _) => return Ok(LocationStatus::Away("the directory does not exist".to_owned())),
         (Place::Directory(Some(now)), Some(before)) => (now, before),
         (Place::Directory(_), _) => return Ok(LocationStatus::Away("the directory lacks them".to_owned())),
     };
@@ -133,11 +144,6 @@ async fn compare(
     Ok(if now.id == before.id {
         emptied
     } else if is_mounted_over && has_backups(archive).await? {
-        LocationStatus::Unmarked
-    } else if is_inherited && now.mount_point.len() >= before.mount_point.len() {
-        // A promoted or restored cluster may run on a machine with a share of its own. That share is not just
-        // unmounted, because the directory would then be on a parent file system, with a shorter mount point
-        // than the recorded one.
         LocationStatus::Unmarked
     } else if now.mount_point == before.mount_point {
         LocationStatus::Away(format!("they were on another file system than the one at {}", now.mount_point))
@@ -184,7 +190,7 @@ pub(crate) async fn mark(archive: &Archive, place: &Place, unique: u64) -> Resul
     let marker = format!("{}/location/{unique:016x}", cluster_folder(archive.cluster));
     root.put(&marker, Vec::new()).await?;
     let now = root.place().await?;
-    if *place != Place::Missing {
+    if !matches!(place, Place::Missing(_)) {
         require_same(archive, place).await?;
     }
     Ok(Location { url: root.url().to_owned(), marker, volume: now.volume().cloned(), follows_loss: false })
@@ -212,5 +218,53 @@ impl Guard {
     /// The error for a directory that lacks its marker.
     pub(crate) fn missing_marker() -> Error {
         away("the directory lacks them")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+
+    use super::*;
+    use crate::{Keys, Objects};
+
+    #[tokio::test]
+    async fn only_a_restored_or_promoted_cluster_begins_on_a_share_of_its_own() {
+        let volume =
+            |mount_point: &str, id: &str| Some(Volume { mount_point: mount_point.into(), id: id.into() });
+        // Each row has a place without the marker, and whether a cluster with an inherited record begins
+        // there.
+        for (place, begins) in [
+            (Place::Directory(volume("/share", "own")), true),
+            (Place::Missing(volume("/share", "own")), true),
+            // The share is unmounted.
+            (Place::Directory(volume("/", "root")), false),
+            (Place::Missing(volume("/", "root")), false),
+            // The directory was moved away.
+            (Place::Missing(volume("/share", "recorded")), false),
+            (Place::Missing(None), false),
+        ] {
+            let found = place.clone();
+            let root = Objects::of(Arc::new(InMemory::new())).as_directory(move || found.clone());
+            let archive = Archive::of(&root, 1, Keys::default());
+            for is_location_inherited in [false, true] {
+                let location = Some(Location {
+                    url: root.url().to_owned(),
+                    marker: format!("{}/location/1", cluster_folder(1)),
+                    volume: volume("/share", "recorded"),
+                    follows_loss: false,
+                });
+                let record = Record { location, is_location_inherited, ..Record::default() };
+                let (status, _) = inspect(&archive, &record).await.unwrap();
+                assert_eq!(
+                    status.refusal().is_none(),
+                    begins && is_location_inherited,
+                    "{place:?}: {status:?}"
+                );
+            }
+        }
     }
 }

@@ -279,7 +279,7 @@ impl Objects {
         };
         let finding = on_disk_thread(move || match dir.canonicalize() {
             Ok(dir) => Ok(Place::Directory(volume::of(&dir))),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Place::Missing),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Place::Missing(volume::of_missing(&dir))),
             Err(error) => Err(Error::Local(format!("cannot read {}: {error}", dir.display()))),
         });
         finding.await.map_err(Error::local)?

@@ -13,6 +13,13 @@ pub(crate) fn of(dir: &Path) -> Option<Volume> {
     in_table(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), dir)
 }
 
+/// The file system on which `dir` would be created.
+pub(crate) fn of_missing(dir: &Path) -> Option<Volume> {
+    // A link that leads nowhere counts as existing, and has no result, since its target may be unmounted.
+    let existing = dir.ancestors().find(|path| path.symlink_metadata().is_ok())?;
+    of(&existing.canonicalize().ok()?.join(dir.strip_prefix(existing).ok()?))
+}
+
 /// Finds the file system of `dir` in the text of the mount table. The resulting ID is the same on all
 /// machines that mount a share under the same name, and differs from the ID that `dir` has while the share is
 /// not mounted.
@@ -89,6 +96,18 @@ mod tests {
         assert_ne!(share.id, volume(&[ROOT]).id);
         let other_machine = "77 20 0:99 / /srv/my\\040backups ro - nfs4 server:/export ro\n";
         assert_eq!(volume(&[other_machine, ROOT]), share);
+    }
+
+    #[test]
+    fn a_missing_directory_has_the_file_system_that_it_gets_unless_it_is_behind_a_broken_link() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("backups/etcd");
+        let link = parent.path().join("link");
+        std::os::unix::fs::symlink(&dir, &link).unwrap();
+        assert_eq!(of_missing(&link.join("below")), None);
+        let expected = of_missing(&dir);
+        std::fs::create_dir_all(&dir).unwrap();
+        assert_eq!(of(&dir.canonicalize().unwrap()), expected);
     }
 
     #[test]
