@@ -161,9 +161,9 @@ async fn a_defragmentation_leaves_space_for_writes() -> Result<()> {
     client.defragment().await?;
     let size = client.status().await?.db_size();
     ensure!(size < 4_000_000, "the store still takes {size} bytes");
-    // A scheduled job does not fail while there is no space to gain.
+    // It fails even if there is no space to gain, since free pages may still hold a deleted secret.
     disk.fill(12 << 10)?;
-    client.defragment().await?;
+    ensure!(client.defragment().await.is_err(), "it succeeds without a rewrite");
     Ok(())
 }
 
@@ -682,7 +682,6 @@ async fn copies_that_are_longer_than_the_free_space_fit_on_a_compressing_disk() 
     wait_for("it has caught up", async || client.member_promote(id).await.ok()).await?;
     cluster.wait_for_same_data(&[0, learner]).await?;
     cluster.client(&[learner]).await?.defragment().await?;
-    ensure!(!cluster.log(learner).contains("skipped a defragmentation"));
 
     let run = |disk: &Disk, line: &str| {
         let output = Command::new(tests::binary())

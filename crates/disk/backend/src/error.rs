@@ -54,11 +54,6 @@ impl std::error::Error for Error {}
 pub(crate) const NOT_REDB: &str = "is not a redb file";
 
 impl Error {
-    /// Whether the system or a [`platform::SpaceGuard`] has reported a full disk.
-    pub fn is_disk_full(&self) -> bool {
-        matches!(self, Error::Storage(what) if what.contains("No space left on device"))
-    }
-
     /// Turns the error for an unknown file format into [`Error::Corrupt`]. Use this where the file is known
     /// to have been a store.
     #[must_use]

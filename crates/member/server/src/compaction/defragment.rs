@@ -38,25 +38,10 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     loop {
         match file.defragment() {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
-            // A full disk is ignored only if the file has too few free pages to be worth a rewrite
-            // (`has_free_space` is false). For a compressed file a full disk is always an error, because the
-            // rewrite may be needed to decompress the file for a rollback to an earlier release, or to erase
-            // a compression dictionary.
-            Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
-                tracing::warn!(
-                    %error,
-                    "skipped a defragmentation: the disk has no room for a copy of the database, and \
-                     defragmenting would free hardly any space"
-                );
-                break;
-            }
-            Err(error) => return Err(error),
-            Ok(()) => {
-                member.jobs().completed(Job::Defragmentation);
-                break;
-            }
+            done => break done?,
         }
     }
+    member.jobs().completed(Job::Defragmentation);
     member.metrics().backend_defrag.observe(started.elapsed().as_secs_f64());
     member.metrics().defrag_blocking.observe(member.backend().file().defragment_blocked().as_secs_f64());
     Ok(())
