@@ -145,8 +145,7 @@ impl Link {
 
     /// Whether the member's data is damaged, or differs from the majority's. The latter raises no alarm.
     pub(super) fn has_bad_data(&self) -> bool {
-        self.data_problem() == Some(DataProblem::Damaged)
-            || self.status.errors.iter().any(|error| error.contains("serves no keys"))
+        self.data_problem() == Some(DataProblem::Damaged) || divergence(&self.status).is_some()
     }
 
     /// Sends a request, with the whole `--command-timeout`.
@@ -348,4 +347,9 @@ pub(crate) fn failure(error: Error) -> Failure {
 /// The message of [`failure`].
 pub(crate) fn reason(error: Error) -> String {
     failure(error).message.unwrap_or_default()
+}
+
+/// The error with which a member reports in its status that its data differs from the majority's.
+pub(crate) fn divergence(status: &StatusResponse) -> Option<&String> {
+    status.errors.iter().find(|error| error.contains("serves no keys"))
 }

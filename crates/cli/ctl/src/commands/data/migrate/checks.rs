@@ -171,7 +171,7 @@ async fn health(members: &Members, all: &[Member]) -> Finding {
         let Ok(info) = &member.info else { return Some(format!("{} does not respond", member.name())) };
         // A member whose data differs from the majority's serves no keys, but still votes. That does not stop
         // a migration back to etcd.
-        if let Some(reason) = info.status.errors.iter().find(|error| error.contains("serves no keys")) {
+        if let Some(reason) = crate::connection::link::divergence(&info.status) {
             return (members.to == Kind::Cairn).then(|| format!("{}: {reason}", member.name()));
         }
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
