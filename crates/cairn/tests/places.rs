@@ -247,3 +247,25 @@ fn a_password_locks_a_lone_or_restored_member_that_gets_another_address_with_joi
         cairn snapshot restore saved.db $data; locks
     "#);
 }
+
+/// A standby cannot tell an empty share of its own from a container's volume whose share is not mounted.
+#[test]
+#[ignore = "needs root"]
+fn a_failover_beside_another_empty_share_needs_a_flag_and_then_backs_up_there() {
+    run(r#"
+        disk share 50m; head -c 32 /dev/urandom | base64 > secret; chmod 600 secret
+        flags="--backup-url=file:///mnt/share/etcd --cluster-secret-file=secret"
+        start --data-dir=data $flags; cairn put k v; cairn backup now
+        client=http://127.0.0.1:3379; peer=http://127.0.0.1:3380; standby=--endpoints=$client
+        cairn --name=standby --data-dir=standby --replica-of=http://localhost:2380 $flags \
+          --listen-client-urls=$client --advertise-client-urls=$client \
+          --listen-peer-urls=$peer --initial-advertise-peer-urls=$peer 2> standby.log &
+        until cairn get k $standby | grep -x v; do kill -0 $!; sleep 0.1; done
+        stop
+        cairn replica promote --failover --dry-run $standby
+        umount --lazy share; mount --bind share share
+        fails ignore-unreadable-backups cairn replica promote --failover --dry-run $standby
+        cairn replica promote --failover --ignore-unreadable-backups $standby
+        cairn backup now $standby; test -d share/etcd
+    "#);
+}
