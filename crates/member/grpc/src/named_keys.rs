@@ -4,7 +4,7 @@
 use api::Method;
 use api::cairnpb::{
     BrowseRequest, ChangeTenantRequest, ClientsRequest, DiffRequest, HistoryRequest, LargestRequest,
-    LocksRequest, PermissionsRequest, RenderRequest, SearchRequest, UsageRequest,
+    LocksRequest, PermissionsRequest, RenderRequest, SearchRequest, TopRequest, UsageRequest,
 };
 use api::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
 use api::key_range::prefix_end;
@@ -46,6 +46,7 @@ pub(crate) fn finder(method: Method) -> Option<fn(Bytes) -> Option<KeyOperation>
         Method::Browse => Range, |request: BrowseRequest| prefix(request.prefix);
         Method::Locks => Range, |request: LocksRequest| prefix(request.prefix);
         Method::Clients => Named, |request: ClientsRequest| prefix(request.prefix);
+        Method::Top => Named, |request: TopRequest| prefix(request.prefix);
         Method::Render => Range, |request: RenderRequest| one(request.key);
         Method::History => Range, |request: HistoryRequest| one(request.key);
         Method::Diff => Range, |request: DiffRequest| (request.key, request.range_end);
