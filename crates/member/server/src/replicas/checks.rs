@@ -186,8 +186,8 @@ async fn find_competing_cluster(member: &Member, follower: &Follower) -> Option<
     {
         Some(rival) if rival == CompetingReplica::UNKNOWN => {
             return Some(
-                "another replica may have announced its promotion, but the record of that cannot be read. If \
-                 no other replica was promoted, use --force"
+                "another replica may have announced its promotion, but the file member/replica-rival is \
+                 damaged or unreadable. If no other replica was promoted, use --force"
                     .to_owned(),
             );
         }
