@@ -534,7 +534,7 @@ async fn commands_for_members_refuse_a_replica() -> Result<()> {
     let mut export = Command::new(tests::binary());
     export.args(["migrate", "export", "--in-place", "--data-dir"]).arg(cluster.data_directory(replica));
     let text = String::from_utf8(export.output()?.stderr)?;
-    assert!(text.contains("etcd has no replicas"), "{text}");
+    assert!(text.contains("this is the data directory of a replica"), "{text}");
     cluster.restart(replica).await?;
     value(&cluster, replica, "a").await.map(drop)
 }
