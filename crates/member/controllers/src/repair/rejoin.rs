@@ -121,7 +121,9 @@ pub(super) fn record_damage(
         // The leader's grant sets the real role.
         gets_vote: Some(false),
     };
-    files.update_record(|record| record.last = Some(last))?;
+    // If the record cannot be read a second time, `stored` is empty, and a repair based on it would never
+    // find its cluster. So this writes the record that was checked.
+    files.update_record(|stored| *stored = RepairRecord { last: Some(last), ..record })?;
     tracing::warn!(
         "local-member-id" = format!("{former:x}"),
         damage,
@@ -249,8 +251,52 @@ fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], own_urls: Option
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use super::*;
     use crate::joining::ClusterInfo;
+
+    /// A record whose file returns an I/O error when a change reads it, so that it counts as missing.
+    struct UnreadableInChanges(RefCell<RepairRecord>);
+
+    impl RepairFiles for UnreadableInChanges {
+        fn read_record(&self) -> RepairRecord {
+            self.0.borrow().clone()
+        }
+
+        fn update_record(&self, change: impl FnOnce(&mut RepairRecord)) -> io::Result<()> {
+            self.0.take();
+            change(&mut self.0.borrow_mut());
+            Ok(())
+        }
+
+        fn check_replaceable(&self) -> Result<(), RepairBlocker> {
+            Ok(())
+        }
+
+        fn has_data(&self) -> bool {
+            true
+        }
+
+        fn has_begun_to_set_aside(&self, _: &LastRepair) -> bool {
+            false
+        }
+
+        fn set_aside(&self, _: &LastRepair) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_repair_knows_its_cluster_after_a_read_error() {
+        let others = vec!["http://m2:2380".to_owned()];
+        let record = RepairRecord { cluster: 7, member: 1, others, voters: 3, ..RepairRecord::default() };
+        let files = UnreadableInChanges(RefCell::new(record.clone()));
+        assert!(record_damage(&files, true, 0, "damage").is_ok());
+        let stored = files.read_record();
+        assert!(stored.in_stage(Stage::Leaving).is_some());
+        assert_eq!(RepairRecord { last: None, ..stored }, record);
+    }
 
     #[test]
     fn a_repair_is_abandoned_only_if_the_cluster_was_replaced() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use datadir::{DataDir, FileSystem};
+use futures_util::FutureExt as _;
 use http::{Request, Response};
 use peer::client::ClientError;
 use server::{Config, ControllerSettings, Launcher, Opened, Simulation, StartError, StepResult};
@@ -105,7 +106,12 @@ struct Repairing;
 impl Launcher for Repairing {
     fn repair(&mut self, config: &mut Config) -> Result<StepResult, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let granted = runtime.expect("a runtime without I/O").block_on(server::rejoin(config, Vec::new()));
+        // The simulated peers respond at once, and always alike. A repair that has to wait would wait
+        // forever.
+        let attempt = async { server::rejoin(config, Vec::new()).now_or_never() };
+        let Some(granted) = runtime.expect("a runtime without I/O").block_on(attempt) else {
+            return Err(StartError::Cluster("the repair waits without end".to_owned()));
+        };
         let Some(cluster) = granted.map_err(|error| StartError::Cluster(error.to_string()))? else {
             return Ok(StepResult::RepairBlocked);
         };
