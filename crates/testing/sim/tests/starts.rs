@@ -10,10 +10,11 @@ fn any_sequence_of_interrupted_operations_leaves_the_expected_member() {
     }
 }
 
-/// With `SEED` or `SEEDS`, every step is tried.
+/// An operation has hundreds of steps, so only the replay of one `SEED` tries them all.
 fn interrupt_each_operation(fault: Fault) {
-    let stride = crate::stride().pow(2);
-    for seed in Sample::of(1..5).seeds {
+    let sample = Sample::of(1..5);
+    let stride = if sample.is_replay { 1 } else { 7 * crate::stride() };
+    for seed in sample.seeds {
         let run = |(at, operation): (u64, Operation)| {
             let runs = sim::starts::run_each_step(100 * seed + at, operation, fault, stride);
             runs.unwrap_or_else(|error| panic!("seed {seed}: {error}"))
@@ -32,4 +33,9 @@ fn each_operation_survives_a_power_cut_at_any_step() {
 #[test]
 fn each_operation_survives_an_io_error_at_any_step() {
     interrupt_each_operation(Fault::Error);
+}
+
+#[test]
+fn each_operation_survives_a_kill_at_any_step() {
+    interrupt_each_operation(Fault::Kill);
 }

@@ -217,6 +217,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("beside-etcd", |seed| mixed::run(seed).map(drop)),
     ("recovery", |seed| crate::recovery::run(seed).map(drop).map_err(checks::Violation)),
     ("starts", |seed| crate::starts::run(seed).map_err(checks::Violation)),
+    ("killed-promotion", |seed| crate::starts::kill_a_promotion(seed).map_err(checks::Violation)),
 ];
 
 /// The names of the scenarios.

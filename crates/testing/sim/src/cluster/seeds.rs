@@ -148,7 +148,7 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("distrust-outlives-its-role", "starts", "a member that becomes a replica keeps the verdict against its former data"),
     ("role-changes-first", "starts", "an interrupted promotion leaves a member without its origin"),
     ("replacement-forgets-the-secret", "starts", "a repaired member accepts unsigned requests"),
-    ("killed-change-stays-unsynced", "starts", "a power cut undoes a promotion that a restarted member has relied on"),
+    ("killed-change-stays-unsynced", "killed-promotion", "a power cut undoes a promotion that a restarted member has relied on"),
     ("restored-wal-unsynced", "starts", "a restore commits before its WAL is durable"),
     ("converted-wal-unsynced", "starts", "a conversion commits before its WAL is durable"),
     ("origins-not-compared", "identity", "members that were restored from different states admit each other"),

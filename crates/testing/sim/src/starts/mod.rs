@@ -79,3 +79,12 @@ pub fn run_each_step(seed: u64, operation: Operation, fault: Fault, stride: usiz
     }
     Ok(runs)
 }
+
+/// Kills a promotion at some of its steps. Only a kill at one step leaves the change of role unsynced, and
+/// [`run`] hits that step too rarely.
+///
+/// # Errors
+/// The broken invariant.
+pub fn kill_a_promotion(seed: u64) -> Result<(), String> {
+    run_each_step(seed, Operation::Promote, Fault::Kill, 50).map(drop)
+}
