@@ -497,7 +497,7 @@ fn the_model_finds_each_planted_fault() {
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
         (Fault::StopsAtFirstState, 2, "has it too"),
-        (Fault::VerifiesOnlyNewest, 35, "has missed damage"),
+        (Fault::VerifiesOnlyNewest, 81, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ];
     for (fault, first, symptom) in faults {
