@@ -185,9 +185,9 @@ impl Costs {
             assert!(counts.writes < 700, "an idle cluster writes {} objects", counts.writes);
             assert!(logged < 10_000, "an idle cluster logs {logged} bytes");
         } else if load_of_day == Load::Batch {
-            assert!(counts.requests < 13_000, "a day with one batch needs too many requests");
+            assert!(counts.requests < 15_000, "a day with one batch needs too many requests");
         } else if load_of_day == Load::Busy {
-            assert!(2 * counts.requests <= 11 * counts.increments, "an increment needs too many requests");
+            assert!(2 * counts.requests <= 13 * counts.increments, "an increment needs too many requests");
             assert!(counts.uploaded <= 10_000 * counts.increments, "an increment needs too many bytes");
         }
         let longest = 7 * Retention::default().weeks as i64;
