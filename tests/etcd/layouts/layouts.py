@@ -173,8 +173,10 @@ def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str
         return "the member of the last release is not served"
     if first.verb == EMPTY and released.verb != EMPTY:
         return "only this release serves an empty cluster"
-    # Once one member writes to the directory of another's WAL, that one looks complete too.
-    shares_wal = case.places_with_data == 2 and case.wal != "inside" and second.verb == "refuses"
+    # Once one member writes to the directory of another's WAL, that one looks complete too. So do the
+    # databases that failed starts have left in further places.
+    has_other_database = case.places_with_data == 2 or case.rest == "failed start"
+    shares_wal = has_other_database and case.wal != "inside" and second.verb == "refuses"
     if second != first and (first.database or second.verb == EMPTY) and not shares_wal:
         return "the second start differs from the first"
     return ""
