@@ -555,6 +555,9 @@ impl<S: Source> Writer<'_, S> {
                     self.term_state.checks.range_starts.push(published.full.name.clone());
                 }
             }
+            // If an increment was lost while a full backup was being uploaded, the new increments can restore
+            // revisions that were reported as a gap.
+            session.update_gaps(Vec::new(), ranges);
             // Report the manifest as restorable only if this member has the keys of all objects that it has
             // adopted from earlier leaders. In `earlier_keys`, `Some(None)` is an unencrypted object, and
             // `None` is an object whose key was not recorded.
