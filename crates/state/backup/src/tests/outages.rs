@@ -14,7 +14,8 @@ use super::{Bucket, CLUSTER, Damage, plan, simulate};
 use crate::manifest::{MANIFESTS, PUBLISHED};
 use crate::planted::{Fault, PLANTED};
 use crate::{
-    Archive, Catalog, DataOrigin, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Until, Wanted,
+    Archive, Catalog, DataOrigin, Keys, Moment, Mounted, Objects, Plan, Schedule, Status, Timeline, Until,
+    Wanted,
 };
 
 type Checked = Result<(), String>;
@@ -45,9 +46,9 @@ enum Step {
     /// The share is away for less than the time between two polls.
     Blink,
     Empty,
-    /// The newest object of this folder is deleted.
+    /// The newest backup loses its last object in this folder. Only an inventory finds older losses.
     Lose(&'static str),
-    /// The oldest full backup is deleted, as by a cleanup by age.
+    /// The oldest full backup of the leader's timeline is deleted, as by a cleanup by age.
     LoseOldestFull,
     Elect,
     /// A member is replaced, and leads at once.
@@ -209,16 +210,15 @@ impl Run {
                 self.bucket.store.empty();
             }
             Step::Lose(folder) => {
-                self.may_have_gaps = true;
-                if let Some(name) = self.bucket.names(folder).await.last() {
-                    self.bucket.damage(name, Damage::Delete).await;
-                }
+                let timeline = self.own_timeline().await;
+                let objects = timeline.newest().objects().map(|(name, _)| name);
+                self.lose(objects.filter(|name| name.starts_with(folder)).max()).await;
             }
             Step::LoseOldestFull => {
-                self.may_have_gaps = true;
-                if let Some(name) = self.bucket.names("full").await.first() {
-                    self.bucket.damage(name, Damage::Delete).await;
-                }
+                let timeline = self.own_timeline().await;
+                let existing = self.bucket.names("full").await;
+                let mut fulls = timeline.manifests().map(|manifest| &manifest.full.name);
+                self.lose(fulls.find(|name| existing.contains(name)).map(String::as_str)).await;
             }
             Step::Elect => self.cluster.elect(other),
             Step::Replace => {
@@ -262,6 +262,19 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// The timeline that the leader writes. The leader does not check earlier ones.
+    async fn own_timeline(&self) -> Timeline {
+        let timelines = Catalog::load(&self.oracle()).await.unwrap().timelines();
+        timelines.into_iter().find(|one| Some(one.id) == self.status().timeline).unwrap()
+    }
+
+    async fn lose(&mut self, object: Option<&str>) {
+        if let Some(name) = object {
+            self.may_have_gaps = true;
+            self.bucket.damage(name, Damage::Delete).await;
+        }
     }
 
     async fn delay_last_manifest(&mut self, successor: usize) {
