@@ -121,9 +121,14 @@ pub(super) fn record_damage(
         // The leader's grant sets the real role.
         gets_vote: Some(false),
     };
-    // If the record cannot be read a second time, `stored` is empty, and a repair based on it would never
-    // find its cluster. So this writes the record that was checked.
-    files.update_record(|stored| *stored = RepairRecord { last: Some(last), ..record })?;
+    files.update_record(|stored| {
+        // If the record cannot be read a second time, `stored` is empty, and a repair based on it would never
+        // find its cluster. The record that was checked then takes its place.
+        if stored.member == 0 {
+            *stored = record;
+        }
+        stored.last = Some(last);
+    })?;
     tracing::warn!(
         "local-member-id" = format!("{former:x}"),
         damage,
