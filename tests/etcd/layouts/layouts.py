@@ -175,7 +175,8 @@ def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str
         return "only this release serves an empty cluster"
     # Once one member writes to the directory of another's WAL, that one looks complete too. So do the
     # databases that failed starts have left in further places.
-    has_other_database = case.places_with_data == 2 or case.rest == "failed start"
+    has_leftovers = case.rest == "failed start" and second.reason.startswith("there is data in both")
+    has_other_database = case.places_with_data == 2 or has_leftovers
     shares_wal = has_other_database and case.wal != "inside" and second.verb == "refuses"
     if second != first and (first.database or second.verb == EMPTY) and not shares_wal:
         return "the second start differs from the first"
