@@ -216,13 +216,15 @@ class Earlier:
 
 
 def serves_etcdctl(earlier: Earlier, *member: str, cwd: pathlib.Path | None = None) -> None:
-    """etcd's own client reads the earlier data, writes, and lists the members."""
+    """etcd's own client reads the earlier data, writes, lists the members, and reads again after a restart."""
     etcdctl = os.path.join(os.environ["CAIRN_ETCD_BIN_DIR"], "etcdctl")
     with serving(*member, cwd=cwd):
         earlier.is_there([etcdctl])
         expect("put", run(etcdctl, "put", "client", "etcdctl", f"--lease={earlier.lease}"), "OK\n")
         expect("get", run(etcdctl, "get", "client"), "client\netcdctl\n")
         expect("members", run(etcdctl, "member", "list").count(", started, "), 1)
+    with serving(*member, cwd=cwd):
+        expect("get after a restart", run(etcdctl, "get", "client"), "client\netcdctl\n")
 
 
 def expect_manual(folder: pathlib.Path) -> None:
