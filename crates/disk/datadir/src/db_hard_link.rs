@@ -124,6 +124,16 @@ impl DataDir {
         Ok(aside)
     }
 
+    /// Makes the moves of [`DataDir::set_database_aside`] durable. A process that was killed may have left
+    /// one unsynced. If another database then took the old name, a power cut could lose the moved one.
+    pub fn sync_databases_aside(&self) -> Result<(), Error> {
+        let prefix = Replacement::Repair(String::new()).kept();
+        let names = self.list(&self.root)?.into_iter().filter(|name| name.starts_with(&prefix));
+        // An operator's archive or unreadable copy may have such a name too.
+        let has_database = |aside: &PathBuf| self.exists(&aside.join(DATABASE)).unwrap_or(false);
+        names.map(|name| self.root.join(name)).filter(has_database).try_for_each(|aside| self.sync(&aside))
+    }
+
     /// Creates the hard link `name` to `file` atomically and durably, replacing any file of that name.
     fn hard_link(&self, file: &Path, name: &Path) -> Result<(), Error> {
         let new = self.member.join(format!("{DATABASE}.{LINKING}"));

@@ -67,7 +67,7 @@ impl Replacement {
     }
 
     /// The final name of the old directory.
-    fn kept(&self) -> String {
+    pub(crate) fn kept(&self) -> String {
         match self {
             Self::Repair(_) | Self::Removal(_) => format!("member-{}", self.kept_wal()),
             Self::ToCairn | Self::ToEtcd | Self::Create => self.kept_wal(),

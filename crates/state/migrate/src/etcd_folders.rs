@@ -163,6 +163,7 @@ pub fn empty(dir: &DataDir, time: &str) -> Result<PathBuf, Error> {
 pub fn adopt_copy(dir: &DataDir, time: &str) -> Result<Option<PathBuf>, Error> {
     let _lock = dir.lock()?;
     let kept = dir.database_exists()?.then(|| dir.set_database_aside(time)).transpose()?;
+    dir.sync_databases_aside()?;
     if dir.db_hard_link()? == DbHardLink::Foreign {
         return Ok(kept);
     }
