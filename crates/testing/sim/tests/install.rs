@@ -275,7 +275,7 @@ fn recover(disk: &Disk, acknowledged: u64, reference: &Reference) -> Outcome<Mem
 fn snapshot_install_survives_power_loss_at_every_disk_call() {
     let mut images = 0;
     let mut again = 0;
-    let sample = testkit::seeds::each(1..3, |seed| {
+    let sample = testkit::seeds::each(1..5, |seed| {
         let reference = Reference::new(seed, 40);
         let disk = Disk::new(&Image::default());
         drop(run(&disk, &reference, &mut Random::new(seed)).unwrap());
