@@ -100,18 +100,24 @@ impl Process {
     }
 }
 
+/// Runs a step that asks other machines. The simulated peers respond at once, and always alike, so a step
+/// that has to wait would wait forever. It fails instead.
+fn without_waiting<T>(step: impl Future<Output = T>) -> Result<T, StartError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let done = runtime.expect("a runtime without I/O").block_on(async { step.now_or_never() });
+    done.ok_or_else(|| StartError::Cluster("the start waits without end".to_owned()))
+}
+
 /// The part of a start that the binary adds for a repair.
 struct Repairing;
 
 impl Launcher for Repairing {
+    fn wait(&mut self, step: server::Waiting<'_>) -> Result<(), StartError> {
+        without_waiting(step)?
+    }
+
     fn repair(&mut self, config: &mut Config) -> Result<StepResult, StartError> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        // The simulated peers respond at once, and always alike. A repair that has to wait would wait
-        // forever.
-        let attempt = async { server::rejoin(config, Vec::new()).now_or_never() };
-        let Some(granted) = runtime.expect("a runtime without I/O").block_on(attempt) else {
-            return Err(StartError::Cluster("the repair waits without end".to_owned()));
-        };
+        let granted = without_waiting(server::rejoin(config, Vec::new()))?;
         let Some(cluster) = granted.map_err(|error| StartError::Cluster(error.to_string()))? else {
             return Ok(StepResult::RepairBlocked);
         };
