@@ -130,7 +130,8 @@ impl DataDir {
         let prefix = Replacement::Repair(String::new()).kept();
         let names = self.list(&self.root)?.into_iter().filter(|name| name.starts_with(&prefix));
         // An operator's archive or unreadable copy may have such a name too.
-        let has_database = |aside: &PathBuf| self.exists(&aside.join(DATABASE)).unwrap_or(false);
+        let has_database =
+            |aside: &PathBuf| self.list(aside).is_ok_and(|names| names.iter().any(|name| name == DATABASE));
         names.map(|name| self.root.join(name)).filter(has_database).try_for_each(|aside| self.sync(&aside))
     }
 
